@@ -288,13 +288,12 @@ async fn revert_random_node(world: &World) {
 
 #[test]
 fn history_stays_linearizable_while_random_disks_are_reverted() {
-    let seeds = std::env::var("CONCLAVE_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
-    for seed in 1..=seeds {
+    conclave_testkit_simulation::run_seeds(20, |seed| {
         let scenario = async |world: &World| {
             pause(2).await;
             run_clients_during(world, revert_random_node).await;
         };
         let outcome = super::scenario::run_scenario(seed, false, scenario);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:#?}", outcome.violations);
-    }
+    });
 }

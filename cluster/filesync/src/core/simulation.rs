@@ -483,16 +483,5 @@ fn apply_job(disk: &mut Disk, job: &Job, manifest: &Manifest) {
 
 #[test]
 fn nodes_converge_to_the_manifest_despite_faults() {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let seeds = match number("CONCLAVE_SIM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("CONCLAVE_SIM_SEEDS").unwrap_or(1000),
-    };
-    for seed in seeds {
-        let run = std::panic::catch_unwind(|| World::new(seed).run());
-        if let Err(panic_payload) = run {
-            eprintln!("seed {seed}: repeat it with CONCLAVE_SIM_SEED={seed}");
-            std::panic::resume_unwind(panic_payload);
-        }
-    }
+    conclave_testkit_simulation::run_seeds(1000, |seed| World::new(seed).run());
 }

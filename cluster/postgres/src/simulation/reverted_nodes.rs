@@ -5,14 +5,12 @@ use conclave_cluster_state::NodeId;
 use super::checks::Checks;
 use super::node::{Coordinator, ManagerState, Node};
 use super::server::Server;
-use super::tests::env_number;
 use super::wal::Record;
 use super::world::{Mutant, World, note};
 use super::{BOOTSTRAP_TIMEOUT_MS, RECOVERY_TIMEOUT_MS};
 use crate::driver::epoch_promise::EpochPromise;
 
 const SEEDS: u64 = 40;
-const MAX_SEEDS: u64 = 1000;
 const SKIPPED_TERMS: u64 = 1500;
 const TRACE_TAIL: usize = 60;
 
@@ -273,21 +271,18 @@ fn run(scenario: Scenario, seed: u64, mutant: Option<Mutant>, traced: bool) -> W
 }
 
 fn check(scenario: Scenario, mutants: &[Mutant]) {
-    let seeds = env_number("CONCLAVE_SIM_SEEDS")
-        .unwrap_or(SEEDS)
-        .clamp(SEEDS, MAX_SEEDS);
-    for seed in 0..seeds {
+    conclave_testkit_simulation::run_seeds(SEEDS, |seed| {
         if let Some(violation) = run(scenario, seed, None, false).checks.violation {
             let mut trace = run(scenario, seed, None, true).trace.unwrap_or_default();
             trace.retain(|line| !line.contains(": shows") && !line.contains(": releases"));
             let tail = trace[trace.len().saturating_sub(TRACE_TAIL)..].join("\n");
             panic!("seed {seed}: {violation}\n{tail}");
         }
-    }
+    });
     for mutant in mutants {
-        let mut violations = (0..seeds).filter_map(|seed| run(scenario, seed, Some(*mutant), false).checks.violation);
+        let mut violations = (0..SEEDS).filter_map(|seed| run(scenario, seed, Some(*mutant), false).checks.violation);
         let is_caught = violations.any(|violation| !violation.starts_with("the cluster"));
-        assert!(is_caught, "{mutant:?} is not caught in {seeds} seeds");
+        assert!(is_caught, "{mutant:?} is not caught in {SEEDS} seeds");
     }
 }
 

@@ -4,27 +4,23 @@ use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::DatabaseCommand;
 
 use super::BOOTSTRAP_TIMEOUT_MS;
-use super::tests::env_number;
 use super::world::World;
 use crate::coordinator::{Action, CoordinatorView, NodeObservation, decide};
 
 const SEEDS: u64 = 25;
-/// The limit for `CONCLAVE_SIM_SEEDS`. A scenario varies much less between seeds than a run with random faults.
-const MAX_SEEDS: u64 = 100;
 /// Simulated time in which a fault must have been detected and healed.
 const HEALING_MS: u64 = 25_000;
 
 /// Runs `scenario` on a healthy cluster of three or five nodes, for each seed.
 fn for_each_cluster(scenario: impl Fn(&mut World, u64)) {
-    let seeds = env_number("CONCLAVE_SIM_SEEDS").unwrap_or(SEEDS);
-    for seed in 0..seeds.min(MAX_SEEDS) {
+    conclave_testkit_simulation::run_seeds(SEEDS, |seed| {
         let mut world = World::new(seed, None, false);
         if world.nodes.len() > 1 {
             assert!(world.run_until_healthy(BOOTSTRAP_TIMEOUT_MS), "seed {seed}");
             scenario(&mut world, seed);
             assert_eq!(world.checks.violation, None, "seed {seed}");
         }
-    }
+    });
 }
 
 impl World {

@@ -1,7 +1,9 @@
 //! Simulation tests: random seeds, regression seeds and mutants.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::ops::Range;
+
+use conclave_testkit_simulation::{replayed_seed, run_seeds};
 
 use super::run;
 use super::world::Mutant;
@@ -9,7 +11,8 @@ use super::world::Mutant;
 const SEEDS: u64 = 1000;
 const TRACE_TAIL: usize = 150;
 /// Events that must occur at least once across the seeds. Otherwise the runs prove nothing.
-const REQUIRED_COVERAGE: [&str; 13] = [
+const REQUIRED_COVERAGE: [&str; 14] = [
+    "early following",
     "hung disk",
     "rebuild",
     "choice",
@@ -25,12 +28,6 @@ const REQUIRED_COVERAGE: [&str; 13] = [
     "switchover",
 ];
 
-pub(super) fn env_number(name: &str) -> Option<u64> {
-    std::env::var(name)
-        .ok()
-        .map(|text| text.parse().expect("the variable is a number"))
-}
-
 fn explain(seed: u64, mutant: Option<Mutant>, lines: usize) -> String {
     let outcome = run(seed, mutant, true);
     let from = outcome.trace.len().saturating_sub(lines);
@@ -43,43 +40,19 @@ fn explain(seed: u64, mutant: Option<Mutant>, lines: usize) -> String {
 
 #[test]
 fn acknowledged_commits_survive_random_faults() {
-    if let Some(seed) = env_number("CONCLAVE_SIM_SEED") {
-        let text = explain(seed, None, usize::MAX);
-        assert!(run(seed, None, false).violation.is_none(), "{text}");
-        println!("{text}");
-        return;
+    if let Some(seed) = replayed_seed() {
+        println!("{}", explain(seed, None, usize::MAX));
     }
-    let mut coverage: BTreeMap<&str, u64> = BTreeMap::new();
-    let mut acknowledged = 0;
-    let mut violations = Vec::new();
-    let seeds = env_number("CONCLAVE_SIM_SEEDS").unwrap_or(SEEDS);
-    for seed in 0..seeds {
+    let mut events = BTreeSet::new();
+    let has_run_defaults = run_seeds(SEEDS, |seed| {
         let outcome = run(seed, None, false);
-        acknowledged += outcome.acknowledged;
-        for (description, count) in outcome.coverage {
-            *coverage.entry(description).or_default() += count;
-        }
-        if let Some(description) = outcome.violation {
-            violations.push((seed, description));
-        }
-    }
-    let missing: Vec<_> = REQUIRED_COVERAGE
-        .iter()
-        .filter(|description| !coverage.contains_key(*description))
-        .collect();
-    assert!(
-        seeds < SEEDS || missing.is_empty(),
-        "{missing:?} did not happen in {seeds} seeds"
-    );
-    println!("{seeds} seeds, {acknowledged} commits acknowledged, reached: {coverage:?}");
-    if let Some((first, _)) = violations.first() {
-        for (seed, description) in violations.iter().take(30) {
-            println!("{seed}: {}", description.lines().next().unwrap_or_default());
-        }
-        panic!(
-            "{} of {seeds} seeds fail; the first: {}",
-            violations.len(),
-            explain(*first, None, TRACE_TAIL)
+        assert!(outcome.violation.is_none(), "{}", explain(seed, None, TRACE_TAIL));
+        events.extend(outcome.coverage.into_keys());
+    });
+    for name in REQUIRED_COVERAGE {
+        assert!(
+            !has_run_defaults || events.contains(name),
+            "event did not occur in any run: {name}"
         );
     }
 }
@@ -171,8 +144,9 @@ mutants! {
     detects_failover_with_promises_from_a_minority: MinorityPromises in 0..2000;
     detects_use_of_unsettled_wal_positions: IgnoreSettled in 0..6000;
     detects_commit_with_too_few_acknowledgements: FewerAcks in 0..2000;
+    detects_early_following_without_comparison: FollowEarlyUnchecked in 0..2000;
     detects_serving_before_probe_commit: ServeBeforeProbe in 0..2000;
-    detects_quorum_change_that_ignores_old_members: IgnoreOldMembers in 3600..12000;
+    detects_quorum_change_that_ignores_old_members: IgnoreOldMembers in 4588..12000;
     detects_configuration_committed_before_primary_serves: CommitEarly in 247..2000;
     detects_probe_commit_before_quorum_is_reloaded: TrustReload in 504..6000;
     detects_client_access_after_server_crash: OpenAfterCrash in 137..2000;

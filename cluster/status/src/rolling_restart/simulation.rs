@@ -203,15 +203,11 @@ fn run(seed: u64) -> RollingRestart {
 
 #[test]
 fn restarts_end_one_node_at_a_time_and_leave_no_drain() {
-    let seeds = std::env::var("CONCLAVE_SIM_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
     let mut messages = Vec::new();
-    for seed in 0..seeds {
-        let state = std::panic::catch_unwind(|| run(seed)).unwrap_or_else(|_| panic!("seed {seed} fails"));
-        messages.push(state.message);
-    }
+    let has_run_defaults = conclave_testkit_simulation::run_seeds(SEEDS, |seed| messages.push(run(seed).message));
     for outcome in ["one at a time", "interrupted", "timed out"] {
         assert!(
-            messages.iter().any(|message| message.contains(outcome)),
+            !has_run_defaults || messages.iter().any(|message| message.contains(outcome)),
             "no run ends with {outcome:?}"
         );
     }

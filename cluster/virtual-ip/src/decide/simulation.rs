@@ -231,17 +231,9 @@ impl World {
     }
 }
 
-fn seeds() -> std::ops::Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    match number("CONCLAVE_SIM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("CONCLAVE_SIM_SEEDS").unwrap_or(20),
-    }
-}
-
 #[test]
 fn the_virtual_ip_settles_on_the_best_node_after_random_faults() {
-    for seed in seeds() {
+    conclave_testkit_simulation::run_seeds(20, |seed| {
         let mut world = World::new(seed);
         for step in 1..=45 {
             let index = world.random.random_range(0..NODES);
@@ -264,12 +256,12 @@ fn the_virtual_ip_settles_on_the_best_node_after_random_faults() {
                 world.assert_settles();
             }
         }
-    }
+    });
 }
 
 #[test]
 fn planned_moves_of_the_virtual_ip_cut_no_request() {
-    for seed in seeds() {
+    conclave_testkit_simulation::run_seeds(20, |seed| {
         let mut world = World::new(seed);
         for eligibility in [Eligibility::Ready, Eligibility::Drained, Eligibility::Stopping] {
             let holder = world.holders()[0];
@@ -285,7 +277,7 @@ fn planned_moves_of_the_virtual_ip_cut_no_request() {
             assert_eq!((world.cut_requests, world.has_overlapped), (0, false), "seed {seed}");
             world.nodes[holder].eligibility = Eligibility::Ready;
         }
-    }
+    });
 }
 
 #[test]

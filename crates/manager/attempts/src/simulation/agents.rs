@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{Checked, FAULTY_TICKS, MAX_TICKS, Violation, require, seeds};
+use super::{Checked, FAULTY_TICKS, MAX_TICKS, SEEDS, Violation, require};
 use crate::{
     AgentObservation, AgentSession, AgentStep, AgentTask, HolderState, HostIdentity, SessionVerdict, TaskState,
     agent_step,
@@ -379,9 +379,9 @@ fn run(seed: u64, rules: Rules) -> Checked {
 
 #[test]
 fn attempts_on_an_agent_never_overlap_or_repeat_needlessly() {
-    for seed in seeds() {
-        assert_eq!(run(seed, REAL), Ok(()), "replay with CONCLAVE_SIM_SEED={seed}");
-    }
+    conclave_testkit_simulation::run_seeds(SEEDS, |seed| {
+        assert_eq!(run(seed, REAL), Ok(()));
+    });
 }
 
 #[track_caller]

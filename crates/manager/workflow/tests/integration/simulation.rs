@@ -350,15 +350,5 @@ fn simulate(seed: u64) {
 
 #[test]
 fn injected_faults_do_not_change_the_final_state() {
-    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let seeds = match number("CONCLAVE_SIM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("CONCLAVE_SIM_SEEDS").unwrap_or(SEEDS),
-    };
-    for seed in seeds {
-        if let Err(reason) = std::panic::catch_unwind(|| simulate(seed)) {
-            eprintln!("CONCLAVE_SIM_SEED={seed}");
-            std::panic::resume_unwind(reason);
-        }
-    }
+    conclave_testkit_simulation::run_seeds(SEEDS, simulate);
 }

@@ -262,16 +262,11 @@ impl Simulation {
 
 #[test]
 fn dead_hosts_are_healed_and_live_hosts_are_kept() {
-    let setting = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let seeds = match setting("CONCLAVE_SIM_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..setting("CONCLAVE_SIM_SEEDS").unwrap_or(100),
-    };
-    for seed in seeds {
+    conclave_testkit_simulation::run_seeds(100, |seed| {
         if let Err(violation) = Simulation::run(seed, None) {
-            panic!("CONCLAVE_SIM_SEED={seed}: {violation}");
+            panic!("{violation}");
         }
-    }
+    });
 }
 
 #[test]
