@@ -287,6 +287,91 @@ async fn outputs_and_capabilities_mask_runtime_properties_for_their_reader() {
         .await;
 }
 
+const PARENT: &str = "
+node_templates:
+  shared:
+    type: cloudify.nodes.SharedResource
+    properties: {resource_config: {deployment: {id: app}}}
+  part:
+    type: cloudify.nodes.Component
+    properties:
+      secrets: {copied: {get_attribute: [shared, capabilities, dsn]}, ordinary: word}
+      resource_config:
+        blueprint: {id: child, external_resource: true}
+        deployment:
+          id: child
+          inputs:
+            url: {concat: [{get_attribute: [shared, capabilities, dsn]}, /app]}
+            settings: {dsn: {get_capability: [app, dsn]}, port: 5432}
+    relationships: [{type: cloudify.relationships.depends_on, target: shared}]
+";
+const CHILD: &str = "
+inputs: {url: {type: string}, settings: {type: dict}}
+node_types: {Client: {derived_from: cloudify.nodes.Root, properties: {url: {}, dsn: {}}}}
+node_templates:
+  node: {type: Client, properties: {url: {get_input: url}, dsn: {get_input: [settings, dsn]}}}
+";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_component_passes_the_secrets_in_attributes_by_reference() {
+    let test = TestCluster::standalone().await;
+    sql(&test, "UPDATE upgrades.state SET finalized = 5").await;
+    let admin = test.api(1);
+    let user = member(&test, "default_tenant", "user").await;
+    let viewer = member(&test, "default_tenant", "viewer").await;
+    deploy_with_stored_secret(&admin).await;
+    admin.run("app", "install", json!({})).await;
+    admin.upload("child", CHILD, &[]).await;
+    admin.deploy("parent", PARENT, &[]).await;
+    admin.run("parent", "install", json!({})).await;
+    let received = async || {
+        let nodes = admin.get("/nodes?deployment_id=child&_evaluate_functions=true").await;
+        nodes["items"][0]["properties"].clone()
+    };
+    let dsn = format!("db://{MARKER}@localhost");
+    assert_eq!(received().await["dsn"], dsn);
+    assert_eq!(received().await["url"], format!("{dsn}/app"));
+
+    let update = "POST /deployment-updates/parent/update/initiate";
+    let preview = user
+        .send(update, json!({"blueprint_id": "parent", "preview": true}))
+        .await;
+    assert!(
+        !preview["affected_instances"].to_string().contains("child"),
+        "{preview}"
+    );
+    let moved = shell(&STORE.replace("localhost", "moved"), json!({"get_secret": "password"}));
+    admin.run("app", "execute_operation", moved).await;
+    admin.send(update, json!({"blueprint_id": "parent"})).await;
+    wait_until(&test, "NOT EXISTS (SELECT FROM executions WHERE ended_at IS NULL)").await;
+    let executions = admin.get("/executions?_include=workflow_id,status,error").await;
+    assert_eq!(
+        received().await["dsn"],
+        dsn.replace("localhost", "moved"),
+        "{executions}"
+    );
+
+    assert_masked(&viewer, "/deployments", &["component-input.parent.", "5432"]).await;
+    for list in [
+        "/nodes",
+        "/node-instances",
+        "/deployment-updates",
+        "/executions",
+        "/operations",
+        "/events",
+    ] {
+        assert_masked(&viewer, list, &[]).await;
+    }
+    assert_masked(&user, "/nodes?_evaluate_functions=true", &[]).await;
+    assert_masked(&user, "/secrets/copied", &[]).await;
+    assert_masked(&user, "/secrets/ordinary", &["word"]).await;
+    admin.run("parent", "uninstall", json!({})).await;
+    assert_eq!(
+        admin.get("/secrets?_include=key").await["items"],
+        json!([{"key": "password"}])
+    );
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended suite `full`"]
 async fn events_from_the_broker_are_masked() {

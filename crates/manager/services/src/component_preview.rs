@@ -64,6 +64,10 @@ struct Settings {
     /// The inputs whose value may change during the update.
     volatile_inputs: Vec<String>,
     secret_names: Vec<String>,
+    /// The secrets in which the component stores protected values from attributes.
+    input_secrets: Vec<String>,
+    /// The inputs without references. A child that has one of these values keeps it.
+    plain_inputs: JsonObject,
 }
 
 struct TreeWalk<'s> {
@@ -309,6 +313,7 @@ impl TreeWalk<'_> {
             condition: parent.condition.clone(),
             depth: parent.depth + 1,
         };
+        child.secrets.extend(settings.input_secrets.clone());
         if !(exists && has_child) {
             return self.visit_new_child(child, plan, settings).await;
         }
@@ -328,7 +333,10 @@ impl TreeWalk<'_> {
         }
         let current_inputs = rows.deployment.inputs.clone();
         let is_current = |(name, value): (&String, &Value)| current_inputs.get(name) == Some(value);
-        let has_same_inputs = parameters.reset_inputs.is_empty() && settings.inputs.iter().all(is_current);
+        for (name, value) in settings.plain_inputs.iter().filter(|input| is_current(*input)) {
+            parameters.inputs.insert(name.clone(), value.clone());
+        }
+        let has_same_inputs = parameters.reset_inputs.is_empty() && parameters.inputs.iter().all(is_current);
         let is_changed = has_new_blueprint || component.has_new_secrets;
         // The update also resets a secret that was changed by hand.
         let may_reset_secrets = !settings.secret_names.is_empty();
@@ -431,6 +439,7 @@ impl TreeWalk<'_> {
                 ..EvaluationContext::default()
             },
             secret_values: &mut self.secret_values,
+            input_secrets: Vec::new(),
         };
         let config = evaluator.outermost(&component.settings["resource_config"]).await?;
         let deployment = evaluator.outermost(&config["deployment"]).await?;
@@ -440,6 +449,8 @@ impl TreeWalk<'_> {
         };
         let secrets = evaluator.outermost(&component.settings["secrets"]).await?;
         let identity = json!([config["blueprint"], deployment["id"], deployment["external_resource"]]);
+        // An error may quote these values, so the secrets in their attributes must be known.
+        evaluator.child_input(&identity).await?;
         let Some(identity) = evaluator.value(&identity).await? else {
             return Ok(None);
         };
@@ -459,6 +470,8 @@ impl TreeWalk<'_> {
             inputs: JsonObject::default(),
             unknown_inputs: Vec::new(),
             volatile_inputs: Vec::new(),
+            input_secrets: Vec::new(),
+            plain_inputs: JsonObject::default(),
             secret_names: secrets
                 .as_object()
                 .into_iter()
@@ -470,6 +483,9 @@ impl TreeWalk<'_> {
             let is_volatile = text.contains(UNKNOWN)
                 || component.depends_on_change && RUNTIME_FUNCTIONS.iter().any(|part| text.contains(part))
                 || parent.has_new_secrets && text.contains("get_secret");
+            if let Some(plain) = evaluator.value(declared).await?.filter(|plain| !plain.is_null()) {
+                settings.plain_inputs.insert(name.clone(), plain);
+            }
             match evaluator.child_input(declared).await? {
                 Some(value) if !(value.is_null() && is_volatile) => {
                     settings.inputs.insert(name.clone(), value);
@@ -481,6 +497,7 @@ impl TreeWalk<'_> {
                 }
             }
         }
+        settings.input_secrets = evaluator.input_secrets;
         Ok(Some(settings))
     }
 }
@@ -490,6 +507,7 @@ struct Evaluator<'w> {
     data: DeploymentData,
     context: EvaluationContext,
     secret_values: &'w mut Vec<Text>,
+    input_secrets: Vec<String>,
 }
 
 impl Evaluator<'_> {
@@ -513,7 +531,12 @@ impl Evaluator<'_> {
         if self.value(value).await?.is_none() {
             return Ok(None);
         }
-        Ok(Some(self.data.evaluate_for_child(value, &self.context).await?))
+        let evaluated = self.data.evaluate_for_child(value, &self.context).await?;
+        for (name, text) in evaluated.secrets {
+            self.input_secrets.push(name);
+            self.secret_values.push(text.into());
+        }
+        Ok(Some(evaluated.value))
     }
 
     /// Returns a component's declared inputs without the values of secrets, unless the inputs as a whole are one.

@@ -15,8 +15,26 @@ def _owned() -> List[str]:
     return list(ctx.instance.runtime_properties.get(OWNED, []))
 
 
+def child_inputs() -> Json:
+    """Returns the child's inputs as `value`, with references to the `secrets` that hold protected attributes."""
+    settings: Json = ctx._context.get("protected_settings") or {}
+    return settings.get("child_inputs") or {"value": None, "secrets": {}}
+
+
+def _visibility(manager: Manager, name: str) -> str:
+    """The input of a private deployment's child must not become usable for the whole tenant."""
+    if name not in child_inputs()["secrets"]:
+        return "tenant"
+    parent = manager.local.deployments.get(ctx.deployment.id, _include=["visibility"])
+    return "private" if parent["visibility"] == "private" else "tenant"
+
+
 def _is_protected(name: str, value: object) -> bool:
     """Returns whether a declared value is, or was computed from, a private or hidden secret."""
+    settings = ctx._context.get("protected_settings")
+    if settings:
+        public = settings["public_secrets"]
+        return not isinstance(public, dict) or bool(public.get(name) != value)
     references = ctx._context.get("secret_references") or {}
     declared = references.get("inputs") or references.get("properties") or {}
     if not isinstance(declared, dict):
@@ -56,7 +74,10 @@ def create_missing(manager: Manager, declared: Json) -> None:
         raise NonRecoverableError(f"these secrets already exist: {', '.join(taken)}")
     for name in sorted(set(declared) - existing):
         is_hidden = _is_protected(name, declared[name])
-        manager.client.secrets.create(name, str(declared[name]), update_if_exists=True, is_hidden_value=is_hidden)
+        visibility = _visibility(manager, name)
+        manager.client.secrets.create(
+            name, str(declared[name]), update_if_exists=True, is_hidden_value=is_hidden, visibility=visibility
+        )
 
 
 def store(manager: Manager, declared: Json) -> None:

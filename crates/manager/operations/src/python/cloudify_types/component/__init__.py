@@ -84,7 +84,10 @@ def _delete(component: Component, is_reinstall: bool) -> None:
         manager.remove_dependency("component", component.id)
     _blueprints.delete(manager, component.blueprint)
     _plugins.delete(manager)
-    _secrets.delete(manager)
+    if keeps_child and component.input_secrets:
+        _secrets.delete_undeclared(manager, component.input_secrets)
+    else:
+        _secrets.delete(manager)
     if keeps_child or component.is_adopted:
         ctx.instance.runtime_properties.pop("capabilities", None)
     for name in ("deployment", DECLARED, ADOPTED_BY, LAST_UPDATE):

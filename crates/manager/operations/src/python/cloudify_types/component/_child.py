@@ -49,10 +49,11 @@ class Component:
         self.config = setting("resource_config", inputs)
         self.blueprint = self.config.get("blueprint") or {}
         self.deployment = self.config.get("deployment") or {}
+        self.input_secrets: Json = {} if self.manager.is_external() else _secrets.child_inputs()["secrets"]
         self.declared_inputs = self._inputs_for_child()
         self.child_inputs = self.declared_inputs
         self.rollback_options: Optional[Json] = None
-        self.secrets = setting("secrets", inputs)
+        self.secrets = {**setting("secrets", inputs), **self.input_secrets}
         self.is_adopted = bool(self.deployment.get("external_resource"))
         self.copies_logs = self.deployment.get("logs", True)
         self.timeout = inputs.get("timeout", _executions.DEFAULT_TIMEOUT)
@@ -65,7 +66,9 @@ class Component:
         references = ctx._context.get("resource_config_for_child")
         if not references or self.manager.is_external():
             return values
-        if self.inputs.get("resource_config"):
+        if self.input_secrets:
+            config = {"deployment": {"inputs": _secrets.child_inputs()["value"]}}
+        elif self.inputs.get("resource_config"):
             config = references["inputs"]
         elif ctx.instance.runtime_properties.get("resource_config"):
             return values
@@ -314,6 +317,8 @@ class Component:
         is_equal = {**child["inputs"], **self._inputs_to_send(child)} == child["inputs"]
         if is_equal and not self._inputs_to_reset(child, child["blueprint_id"]):
             return False
+        if _secrets.outdated(self.manager, self.input_secrets):
+            return True
         preview = self._post_update(child, child["blueprint_id"], {"preview": True})
         return bool(preview["new_inputs"] != preview["old_inputs"])
 
