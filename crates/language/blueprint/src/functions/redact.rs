@@ -10,6 +10,10 @@ use crate::Text;
 pub const MASK: &str = "********";
 /// A longer message is withheld, because replacing short secrets would multiply its size.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
+/// The limits for escaped forms, which multiply the size of a mask. In a longer value, the pieces between the escapes
+/// cover almost everything.
+const MAX_ESCAPED_BYTES: usize = 256;
+const MAX_PARTS_WITH_ESCAPES: usize = 10_000;
 
 /// Returns the text with these secrets redacted, including the individual values of secrets that are JSON.
 pub fn redact_secrets(text: &str, secrets: &[Text]) -> String {
@@ -40,12 +44,59 @@ fn collect_parts(secret: &str, parts: &mut BTreeSet<(usize, String)>) {
     if let Ok(json @ (Value::Object(_) | Value::Array(_))) = serde_json::from_str(secret) {
         return collect_json_leaves(&json, parts);
     }
+    if secret.len() <= MAX_ESCAPED_BYTES && parts.len() < MAX_PARTS_WITH_ESCAPES {
+        // An error often quotes a text that was already escaped, such as a JSON response.
+        for once in escaped_forms(secret) {
+            parts.extend(escaped_forms(&once).into_iter().map(|twice| (twice.len(), twice)));
+            parts.insert((once.len(), once));
+        }
+    }
     // Messages format values as Python does, which escapes quotes and control characters, so the pieces between them
     // are redacted too.
     let pieces = secret.split(|c: char| c.is_control() || "'\"\\".contains(c));
     for piece in pieces.filter(|piece| piece.len() > 3) {
         parts.insert((piece.len(), piece.to_owned()));
     }
+}
+
+/// Returns the other spellings of a text within the quotes of JSON, Python and the shell.
+fn escaped_forms(text: &str) -> BTreeSet<String> {
+    if !text.contains(|c: char| !c.is_ascii() || c.is_control() || "'\"\\<>&$`".contains(c)) {
+        return BTreeSet::new();
+    }
+    let quoted = Value::from(text).to_string();
+    let json = &quoted[1..quoted.len() - 1];
+    let python = json.replace("\\\"", "\"");
+    let python_bytes = text.as_bytes().escape_ascii().to_string().replace("\\\"", "\"");
+    let mut forms = BTreeSet::from([
+        json.to_owned(),
+        with_unicode_escapes(json, |c| !c.is_ascii()),
+        // Go's programs, such as Terraform, escape these characters.
+        with_unicode_escapes(json, |c| "<>&".contains(c)),
+        python.replace('\'', "\\'"),
+        python,
+        python_bytes.replace("\\'", "'"),
+        python_bytes,
+        text.replace('\'', r"'\''"),
+        text.replace('\'', r#"'"'"'"#),
+        json.replace('$', "\\$").replace('`', "\\`"),
+    ]);
+    forms.remove(text);
+    forms
+}
+
+fn with_unicode_escapes(text: &str, needs_escape: fn(char) -> bool) -> String {
+    let mut escaped = String::new();
+    for character in text.chars() {
+        if needs_escape(character) {
+            for unit in character.encode_utf16(&mut [0; 2]) {
+                escaped += &format!("\\u{unit:04x}");
+            }
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
 }
 
 fn collect_json_leaves(value: &Value, parts: &mut BTreeSet<(usize, String)>) {
@@ -64,6 +115,24 @@ fn collect_json_leaves(value: &Value, parts: &mut BTreeSet<(usize, String)>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn escaped_secrets_leave_no_fragment() {
+        let secrets = [Text::from(r#"a'b"c\dé&$"#)];
+        for printed in [
+            r#"a'b\"c\\dé&$"#,
+            r#"a'b\"c\\d\u00e9&$"#,
+            r#"a'b\"c\\dé\u0026$"#,
+            r#"a\'b"c\\dé&$"#,
+            r#"a\'b"c\\d\xc3\xa9&$"#,
+            r#"a'\''b"c\dé&$"#,
+            r#"a'"'"'b"c\dé&$"#,
+            r#"a'b\"c\\dé&\$"#,
+            r#"a\'b\\"c\\\\d\\u00e9&$"#,
+        ] {
+            assert_eq!(redact_secrets(printed, &secrets), MASK, "{printed}");
+        }
+    }
 
     #[test]
     fn secrets_and_their_parts_are_masked() {
