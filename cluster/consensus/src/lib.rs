@@ -72,6 +72,7 @@ pub use conclave_cluster_state::NodeCondition;
 pub use drain::is_drained;
 pub use error::ConsensusError;
 pub use evidence::copies::DataLoss;
+pub use evidence::local_data::LocalData;
 pub use evidence::presence::MemberResponses;
 pub use failover_policy::{avoided_nodes, is_failover_paused};
 pub use guard::term_skips::has_skipped_terms;

@@ -8,9 +8,11 @@ use conclave_net::{PeerConnector, host_port};
 use conclave_proto::files::CheckScope;
 use futures::future::join_all;
 use tokio::time::Instant;
+use tonic::transport::Channel;
 
 use crate::evidence::contact;
 use crate::evidence::copies::{DataLoss, FileCheck, Objection, RemovalFacts};
+use crate::evidence::local_data::LocalData;
 use crate::evidence::report::MemberReport;
 use crate::peers::Peer;
 use crate::{AdminClient, Consensus, ConsensusError, Inspection, IrreversibleStep, StepKind};
@@ -18,6 +20,7 @@ use crate::{AdminClient, Consensus, ConsensusError, Inspection, IrreversibleStep
 /// How long a command waits until the node can be spared, for example after a previous removal or a switchover.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_PATHS_IN_HISTORY: usize = 6;
 
 /// The connection through which a removal reaches the cluster.
 #[derive(Clone, Copy)]
@@ -78,8 +81,8 @@ impl Connection<'_> {
         })
     }
 
-    async fn check_files(self, node: &NodeRecord, scope: CheckScope) -> FileCheck {
-        let channel = match self {
+    fn files_channel(self, node: &NodeRecord) -> Result<Channel, String> {
+        match self {
             Self::Client(client) => PeerConnector::new(&client.identity)
                 .and_then(|connector| connector.channel(node.id.0, &node.address, node.ports.files))
                 .map_err(|error| error.to_string()),
@@ -88,8 +91,21 @@ impl Connection<'_> {
                 let peer = Peer { id: node.id.0, address };
                 member.peers.channel(&peer).map_err(|error| error.to_string())
             }
-        };
-        match channel {
+        }
+    }
+
+    async fn local_data(self, node: &NodeRecord) -> LocalData {
+        if !node.alive || !matches!(self.report(node).await, Ok(Some(_))) {
+            return LocalData::Unknown("it did not respond".to_owned());
+        }
+        match self.files_channel(node) {
+            Ok(channel) => LocalData::request(channel).await,
+            Err(error) => LocalData::Unknown(format!("its check failed: {error}")),
+        }
+    }
+
+    async fn check_files(self, node: &NodeRecord, scope: CheckScope) -> FileCheck {
+        match self.files_channel(node) {
             Ok(channel) => contact::check_files(channel, scope).await,
             Err(error) => FileCheck::Failed(error),
         }
@@ -166,7 +182,12 @@ impl Connection<'_> {
     }
 
     #[tracing::instrument(name = "remove_node", skip_all, fields(node = %node.id, node_name = node.name.as_str()))]
-    async fn remove(self, node: &NodeRecord, data_loss: DataLoss, timeout: Duration) -> Result<(), ConsensusError> {
+    async fn remove(
+        self,
+        node: &NodeRecord,
+        data_loss: DataLoss,
+        timeout: Duration,
+    ) -> Result<LocalData, ConsensusError> {
         let decide = |facts: &RemovalFacts| {
             if facts.nodes.len() == 1 {
                 return Err(Rejection::LastNode(node.id).into());
@@ -182,12 +203,26 @@ impl Connection<'_> {
             let members: Vec<NodeId> = facts.nodes.iter().map(|member| member.id).collect();
             Ok((evidence, members))
         };
-        let (evidence, members) = self.wait_for_evidence(node, timeout, decide).await?;
+        let local_data = self.local_data(node).await;
+        let (mut evidence, members) = self.wait_for_evidence(node, timeout, decide).await?;
+        if let Some(warning) = local_data.warning(MAX_PATHS_IN_HISTORY) {
+            evidence += &format!("; {warning}");
+        }
+        self.commit_removal(node, &evidence, members).await?;
+        Ok(local_data)
+    }
+
+    async fn commit_removal(
+        self,
+        node: &NodeRecord,
+        evidence: &str,
+        members: Vec<NodeId>,
+    ) -> Result<(), ConsensusError> {
         // A manager of version 0.4 reports no version of its files, and cannot decode the conditional command.
         let is_upgraded = self.inspect().await?.files_version.is_some();
         // The record comes first, because a node that has removed itself cannot commit anything.
         let action = format!("an operator is removing {} from the cluster", node.name);
-        let step = IrreversibleStep::new(StepKind::NodeRemoved, &node.name, &action, &evidence);
+        let step = IrreversibleStep::new(StepKind::NodeRemoved, &node.name, &action, evidence);
         self.propose(step.command()).await?;
         if !is_upgraded {
             return self.propose(Command::RemoveNode(node.id)).await;
@@ -211,7 +246,7 @@ impl AdminClient {
     /// # Errors
     /// [`ConsensusError::Setup`] if the node cannot be spared, and [`ConsensusError::Rejected`] for the primary's node
     /// and the last node.
-    pub async fn remove(&self, node: &NodeRecord, data_loss: DataLoss) -> Result<(), ConsensusError> {
+    pub async fn remove(&self, node: &NodeRecord, data_loss: DataLoss) -> Result<LocalData, ConsensusError> {
         Connection::Client(self).remove(node, data_loss, COMMAND_TIMEOUT).await
     }
 
@@ -232,6 +267,9 @@ impl Consensus {
     /// # Errors
     /// The same as [`AdminClient::remove`].
     pub async fn remove_node(&self, node: &NodeRecord, timeout: Duration) -> Result<(), ConsensusError> {
-        Connection::Member(self).remove(node, DataLoss::Refuse, timeout).await
+        Connection::Member(self)
+            .remove(node, DataLoss::Refuse, timeout)
+            .await
+            .map(drop)
     }
 }

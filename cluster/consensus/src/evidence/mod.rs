@@ -2,5 +2,6 @@
 
 pub(crate) mod contact;
 pub(crate) mod copies;
+pub(crate) mod local_data;
 pub(crate) mod presence;
 pub(crate) mod report;

@@ -39,6 +39,8 @@ pub struct SpaceReport {
     /// The largest deployments.
     pub deployments: Vec<DeploymentSpace>,
     pub kept: Vec<KeptData>,
+    /// The working directories that may have changes which no commit has stored.
+    pub uncommitted: Vec<PathBuf>,
     /// The steps that failed. The other steps have still run.
     pub errors: Vec<String>,
 }

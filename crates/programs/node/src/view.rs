@@ -136,7 +136,8 @@ impl ClusterView for RaftView {
         let status = self.status.status().await;
         let archived_at = match status.archiving_node().and_then(|report| report.archive()) {
             Some(archive) if is_external => archive.files.as_ref().and_then(|files| files.archived_at),
-            Some(archive) => archive.wal.archived_at,
+            // The recovery point of an idle cluster advances without new segments.
+            Some(archive) => archive.wal.archived_at.max(archive.recovery_point),
             None => None,
         };
         let backups = contents

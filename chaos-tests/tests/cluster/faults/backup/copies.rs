@@ -117,7 +117,10 @@ async fn a_node_with_the_only_intact_copy_is_removed_only_after_another_node_has
     wait_for_condition("the repair", || (1..=3).all(is_in_sync)).await;
     damage_node(&test, 1);
     damage_node(&test, 2);
-    run(&test, 3, &["cluster", "leave"]);
+    let kept = test.cluster.node(3).data_dir.join("postgres/data.old");
+    std::fs::create_dir_all(kept.join("base")).unwrap();
+    let left = test.conclave(3, &["cluster", "leave"]).unwrap();
+    assert!(format!("{left:?}").contains("postgres/data.old"), "{left:?}");
     test.cluster.kill(3);
     test.cluster.wait_serving(1, super::TIMEOUT).await.unwrap();
     shop.run(&test.client(1), "sha256sum -c sum").await;

@@ -49,6 +49,7 @@ pub(super) struct DirectorySizes {
     pub(super) environments: u64,
     pub(super) metrics: u64,
     pub(super) kept: Vec<KeptData>,
+    pub(super) uncommitted: Vec<PathBuf>,
 }
 
 impl DirectorySizes {
@@ -67,6 +68,7 @@ impl DirectorySizes {
             environments: disk_usage(vec![data_dir.join("environments")])?,
             metrics: disk_usage(vec![data_dir.join("influxdb")])?,
             kept,
+            uncommitted: crate::uncommitted_copies(directories.root())?,
         })
     }
 }

@@ -128,6 +128,7 @@ impl Measurement {
             tenants: self.tenants(tenant_limit),
             deployments,
             kept: self.sizes.kept.clone(),
+            uncommitted: self.sizes.uncommitted.clone(),
             errors: self.database_error.iter().map(describe).collect(),
         }
     }

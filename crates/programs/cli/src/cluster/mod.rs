@@ -5,8 +5,8 @@
 //! the remedy), and 2 for incorrect usage. `status` also exits with 1 if the cluster is unavailable.
 
 mod drain;
+pub(crate) mod external_restore;
 mod lifecycle;
-mod local_data;
 mod recovery;
 mod restart;
 pub(crate) mod settings;
@@ -312,7 +312,7 @@ impl NodeArgs {
 
 pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
     match command {
-        ClusterCommand::Init(node) => lifecycle::init(&node)?,
+        ClusterCommand::Init(node) => lifecycle::init(&node).await?,
         ClusterCommand::Join { node, token, peer } => lifecycle::join_cluster(&node, token, &peer).await?,
         ClusterCommand::Leave { node, agents } => {
             stranded_agents::before_removal(&node, None, &agents).await?;
