@@ -79,13 +79,16 @@ impl Session {
         let target = self.modifiable(&id).await?;
         if request.delete_deployments {
             self.authorize(Permission::DeploymentDelete)?;
+            let mut members = Vec::new();
             for member in self.get::<DeploymentGroup>(id).await?.deployment_ids {
-                match self.deployment_delete(member, request.options.clone()).await {
-                    // A member may already have been deleted together with its parent.
-                    Err(error) if error.code != ErrorCode::NotFound => return Err(error),
-                    _ => {}
+                match self.modifiable(&member).await {
+                    Ok(_) => members.push(member),
+                    // The member is private, or another request has just deleted it.
+                    Err(error) if error.code == ErrorCode::NotFound => {}
+                    Err(error) => return Err(error),
                 }
             }
+            self.delete_deployments(&members, &request.options).await?;
         }
         Ok(self.store.deployment_group_delete(&target).await?)
     }

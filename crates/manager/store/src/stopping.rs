@@ -20,12 +20,12 @@ pub(crate) const WAITS_FOR_SPACE: &str = "EXISTS (SELECT FROM directories.leases
     WHERE l.deployment = e.deployment_row_id AND l.execution_id = e.id AND l.is_waiting_for_space)";
 
 impl Store {
-    /// Returns the active executions of a deployment if all of them wait for disk space, and otherwise none.
+    /// Returns the active executions of a deployment if all of them wait for disk space, and otherwise `None`.
     pub async fn executions_waiting_for_space(
         &self,
         tenant: &TenantName,
         id: &DeploymentId,
-    ) -> Result<Vec<ExecutionId>, StoreError> {
+    ) -> Result<Option<Vec<ExecutionId>>, StoreError> {
         let sql = format!(
             "SELECT e.id, {WAITS_FOR_SPACE} AS is_waiting
             FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
@@ -33,9 +33,9 @@ impl Store {
         );
         let rows = self.client().await?.read(&sql, &[&tenant, &id]).await?;
         if !rows.iter().all(|row| row.get::<_, bool>("is_waiting")) {
-            return Ok(Vec::new());
+            return Ok(None);
         }
-        Ok(rows.iter().map(|row| ExecutionId(row.get("id"))).collect())
+        Ok(Some(rows.iter().map(|row| ExecutionId(row.get("id"))).collect()))
     }
 
     /// Waits until killed executions have a final status.

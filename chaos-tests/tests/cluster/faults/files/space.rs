@@ -120,10 +120,23 @@ fn old_versions_make_space_and_a_cancellation_or_deletion_ends_a_waiting_commit(
         nightly.run(&client, "rm dump; [ $(cat state) = created ]").await;
         wait_for_end_of(test, "commit_waiting").await;
 
+        let api = test.api(1);
+        let blueprint = api.get("/deployments/nightly").await["blueprint_id"].take();
+        api.send("PUT /deployments/other", json!({"blueprint_id": blueprint}))
+            .await;
+        api.send("PATCH /deployments/other", json!({"deletion_protection": true}))
+            .await;
+        api.send(
+            "PUT /deployment-groups/both",
+            json!({"deployment_ids": ["nightly", "other"]}),
+        )
+        .await;
         leave_free(test, 1, FULL);
         nightly.start(&client, WRITE_DUMP).await;
         test.wait_for_cause(1, "commit_waiting").await;
-        let api = test.api(1);
+        let delete_both = "DELETE /deployment-groups/both?delete_deployments=true&force=true";
+        api.assert_rejected(delete_both, Value::Null, &["other has deletion protection"])
+            .await;
         api.assert_rejected("DELETE /deployments/nightly", Value::Null, &["waits for disk space"])
             .await;
         api.send("DELETE /deployments/nightly?force=true", Value::Null).await;
