@@ -99,13 +99,17 @@ fn one_address(config: &NodeConfig, status: &ClusterStatus) -> Finding {
 }
 
 fn backups(config: &NodeConfig, status: &ClusterStatus) -> Finding {
-    if config.external_database.is_some() {
-        return review("back up the external database with its own tools, and run `conclave cluster backup`");
-    }
     let Some(backup) = &config.backup else {
         return open("there are no backups: run `conclave backup configure TARGET`");
     };
-    let Some(point) = status.recovery_point else {
+    let archives = status.reports().filter_map(NodeReport::archive);
+    let newest = archives.filter_map(|archive| archive.backup.created_at).max();
+    // A failover delays the first recovery point. The status has a cause if that point is late.
+    let evidence = if let Some(point) = status.recovery_point {
+        format!("restorable up to {point:.0}")
+    } else if let Some(time) = newest {
+        format!("last taken at {time:.0}")
+    } else {
         return open("no backup has finished yet: see `conclave status`, or run `conclave backup create`");
     };
     let mut archives = status.reports().filter_map(NodeReport::archive);
@@ -115,8 +119,10 @@ fn backups(config: &NodeConfig, status: &ClusterStatus) -> Finding {
         open("the backups are not known to be encrypted: run `conclave backup configure` with a new target")
     } else if backup.schedule.is_none() {
         open("no backups are scheduled: set backup.schedule")
+    } else if config.external_database.is_some() {
+        review("the files and keys are backed up: back up the external database with its own tools")
     } else {
-        done(format!("encrypted, scheduled, and restorable up to {point:.0}"))
+        done(format!("encrypted, scheduled, and {evidence}"))
     }
 }
 
@@ -128,9 +134,11 @@ fn trial_restore(config: &NodeConfig, status: &ClusterStatus) -> Finding {
     let archives = status.reports().filter_map(NodeReport::archive);
     let trials = archives.filter_map(|archive| archive.verification.as_ref());
     match trials.max_by_key(|trial| trial.at) {
+        Some(trial) if trial.passed && config.external_database.is_some() => {
+            review("the files and keys have passed: also restore a backup of the external database")
+        }
         Some(trial) if trial.passed => done(format!("passed at {:.0}", trial.at)),
         Some(_) => open("the latest one failed: run `conclave backup verify`"),
-        None if config.external_database.is_some() => review("restore a backup of the external database"),
         None => open("no backup has been restored yet: run `conclave backup verify`"),
     }
 }
@@ -191,6 +199,14 @@ mod tests {
         assert_eq!(done_items(3, Some(false)), ["redundancy"]);
         assert_eq!(done_items(3, Some(true)), ["redundancy", "drill"]);
         assert!(format(&build(&config, None, None)).contains("conclave setup"));
+
+        let mut after_failover = json!(assessed(3, |_, _| {}));
+        let time = jiff::Timestamp::UNIX_EPOCH;
+        let details = json!({"encrypted": true, "backup": {"created_at": time}});
+        let archive = json!({"healthy": true, "since": time, "details": details});
+        after_failover["nodes"][0]["report"]["parts"]["archive"] = archive;
+        let (_, detail) = backups(&config, &serde_json::from_value(after_failover).unwrap());
+        assert!(!detail.contains("no backup has finished"), "{detail}");
 
         let mut isolated = assessed(3, |_, _| {});
         isolated.minority = true;
