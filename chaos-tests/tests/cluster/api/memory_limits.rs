@@ -208,5 +208,8 @@ async fn a_deployment_with_ten_thousand_nodes_can_be_updated() {
     assert_eq!(update["steps"].as_array().unwrap().len(), 1);
     api.succeed(&update["execution_id"]).await;
     let added = api.list("/nodes?id=n10000").await.remove(0);
-    assert_eq!(added["operations"]["create"]["operation"], "");
+    assert_eq!(
+        added["operations"]["cloudify.interfaces.lifecycle.create"]["operation"],
+        ""
+    );
 }

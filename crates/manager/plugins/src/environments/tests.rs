@@ -152,14 +152,14 @@ impl OperationServices for EventRecorder {
 
 struct Node {
     dir: tempfile::TempDir,
-    tasks: Tasks,
+    tasks: Mutex<Tasks>,
 }
 
 impl Node {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        let tasks = Tasks::new("test");
+        let tasks = Mutex::new(Tasks::new("test"));
         Self { dir, tasks }
     }
 
@@ -182,7 +182,11 @@ impl Node {
             wheels: Some(self.dir.path().join("wheels")),
             node_name: "node1".into(),
         };
-        PluginEnvironments::start(options, package_source, &self.tasks).unwrap()
+        // The previous manager's cleanup would remove what this one is building.
+        let mut tasks = self.tasks.lock();
+        tasks.request_stop();
+        *tasks = Tasks::new("test");
+        PluginEnvironments::start(options, package_source, &tasks).unwrap()
     }
 }
 
