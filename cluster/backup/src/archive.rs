@@ -6,7 +6,6 @@ use std::time::Duration;
 use conclave_consensus::Consensus;
 use conclave_filesync::{ChunkSource, FileSync};
 use conclave_net::NodeIdentity;
-use conclave_postgres::Database;
 use conclave_runtime::{Live, Tasks};
 use conclave_status::details::{ArchiveDetails, WalArchiveDetails};
 use futures::future::BoxFuture;
@@ -15,8 +14,8 @@ use tokio::sync::watch;
 use crate::monitor::{BackupStatus, Monitor};
 use crate::state::{StateArchiver, StateStatus, TargetChunks};
 use crate::{
-    BackupError, BackupRepository, BackupTarget, CheckedTarget, CreateOptions, Schedule, ShutdownFlush, scheduler,
-    wal_archiver,
+    ArchivedDatabase, BackupError, BackupRepository, BackupTarget, CheckedTarget, CreateOptions, Schedule,
+    ShutdownFlush, scheduler, wal_archiver,
 };
 
 /// A failed backup or pruning is retried after this many segment intervals, and at least every five minutes.
@@ -35,8 +34,7 @@ pub type OwnerNameFn = Arc<dyn Fn() -> String + Send + Sync>;
 pub struct ArchiveOptions {
     pub target: BackupTarget,
     pub owner: OwnerNameFn,
-    /// This node's PostgreSQL.
-    pub database: Database,
+    pub database: ArchivedDatabase,
     /// The source of the cluster state.
     pub consensus: Consensus,
     /// The source of the files' contents.
@@ -55,11 +53,18 @@ pub struct ArchiveOptions {
     pub create_options: Arc<dyn Fn() -> Result<CreateOptions, BackupError> + Send + Sync>,
     /// Runs a trial restore of the database with a system identifier.
     pub verify: Arc<dyn Fn(BackupRepository, String) -> Pending<()> + Send + Sync>,
+    /// Returns the number of transactions that have ended on the primary, without those of the health probes.
+    pub revision: Arc<dyn Fn() -> Pending<i64> + Send + Sync>,
     /// Returns whether the database has values whose key is in no backup.
     pub lacks_keys: Arc<dyn Fn() -> Pending<bool> + Send + Sync>,
 }
 
 impl ArchiveOptions {
+    /// Returns the system identifier under which the target stores this cluster.
+    pub(crate) fn system_id(&self) -> Option<String> {
+        self.consensus.state().borrow().archive_id(self.database.is_external())
+    }
+
     pub(crate) fn retry_delay(&self) -> Duration {
         (self.interval * RETRY_INTERVALS).min(MAX_RETRY_DELAY)
     }
@@ -94,6 +99,7 @@ impl Archive {
             target: target.clone(),
             wal: wal.clone(),
             state: state.clone(),
+            markers: crate::segment_closer::start(options, backups.clone(), tasks),
             status: backup_status,
         };
         monitor.start(tasks);
@@ -106,7 +112,7 @@ impl Archive {
         };
         Self {
             shutdown_flush,
-            backup_error: scheduler::start(options, target.clone(), backups.clone(), tasks),
+            backup_error: scheduler::start(options, target.clone(), backups.clone(), state.clone(), tasks),
             target,
             _chunks: chunks,
             wal,

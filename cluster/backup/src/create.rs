@@ -8,8 +8,9 @@ use conclave_cluster_state::database::Lsn;
 use conclave_runtime::clock;
 use conclave_types::Credential;
 
-use crate::manifest::{Manifest, PostgresManifest, VERSION};
+use crate::manifest::{Manifest, PostgresManifest, version_for};
 use crate::programs::{Programs, control_value, run};
+use crate::wal::SegmentSize;
 use crate::{BackupError, BackupRepository, ScratchDirectory, pack};
 
 const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -68,16 +69,11 @@ async fn copy_and_upload(
     controldata.arg(&data);
     let control = run("pg_controldata", controldata, CONTROLDATA_TIMEOUT).await?;
     let system_id = control_value(&control, "Database system identifier").unwrap_or_default();
+    let segment_size = parse_segment_size(&control)?;
     let version_file = data.join("PG_VERSION");
     let version = std::fs::read_to_string(&version_file).map_err(BackupError::file("read", &version_file))?;
     repository.claim(system_id, &options.owner).await?;
-    // If two backups start in the same second, the later one gets a numeric suffix.
-    let mut id = backup_id(began_at);
-    let mut number = 1;
-    while !repository.reserve_backup_id(system_id, &id).await? {
-        number += 1;
-        id = format!("{}-{number}", backup_id(began_at));
-    }
+    let id = reserve_id(repository, system_id, began_at).await?;
     tracing::Span::current().record("backup", id.as_str());
     let uploaded = pack::upload(repository, system_id, &id, &data).await;
     // The parts of a failed upload would keep a full target full.
@@ -88,7 +84,7 @@ async fn copy_and_upload(
     }
     let parts = uploaded?;
     let manifest = Manifest {
-        version: VERSION,
+        version: version_for(segment_size),
         id,
         system_id: system_id.to_owned(),
         cluster_id: options.cluster_id.clone(),
@@ -99,6 +95,7 @@ async fn copy_and_upload(
         timeline,
         start_lsn,
         end_lsn,
+        segment_size,
         bytes: disk_usage(&data)?,
         parts,
     };
@@ -173,8 +170,26 @@ fn wal_range(data: &Path) -> Result<(u32, Lsn, Lsn), BackupError> {
     }
 }
 
-fn backup_id(at: jiff::Timestamp) -> String {
-    at.strftime("%Y%m%dT%H%M%SZ").to_string()
+fn parse_segment_size(control: &str) -> Result<SegmentSize, BackupError> {
+    let bytes: Option<u64> = control_value(control, "Bytes per WAL segment").and_then(|text| text.parse().ok());
+    let bytes = bytes.ok_or_else(|| BackupError::other("pg_controldata did not report the WAL segment size"))?;
+    SegmentSize::try_from(bytes).map_err(BackupError::other)
+}
+
+/// Reserves the ID of a backup. If two backups start in the same second, the later one gets a numeric suffix.
+pub(crate) async fn reserve_id(
+    repository: &BackupRepository,
+    system_id: &str,
+    began_at: jiff::Timestamp,
+) -> Result<String, BackupError> {
+    let time = began_at.strftime("%Y%m%dT%H%M%SZ").to_string();
+    let mut id = time.clone();
+    let mut number = 1;
+    while !repository.reserve_backup_id(system_id, &id).await? {
+        number += 1;
+        id = format!("{time}-{number}");
+    }
+    Ok(id)
 }
 
 fn disk_usage(path: &Path) -> Result<u64, BackupError> {

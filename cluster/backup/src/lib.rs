@@ -6,14 +6,19 @@
 //! restore from, [`recover`] recovers the database in a separate directory, and [`state`] provides the files and keys
 //! for the same point in time. This crate never replaces data that is in use.
 //!
+//! With an external database, the leader archives only the cluster state, and [`FileBackup`] replaces the base backup.
+//!
 //! See docs/operations/backup.md for usage, and decisions 20, 65 and 72 for the design.
 
 mod archive;
 mod archive_slot;
+mod archived_database;
 mod claim;
 mod create;
 mod encryption;
 mod error;
+mod file_backup;
+mod idle_period;
 mod manifest;
 mod monitor;
 mod pack;
@@ -27,6 +32,8 @@ mod retention;
 mod schedule;
 mod scheduler;
 mod scratch;
+mod segment_closer;
+mod segment_schedule;
 mod session;
 mod shutdown_flush;
 mod slot_maintenance;
@@ -40,8 +47,10 @@ pub mod wal;
 mod wal_archiver;
 
 pub use archive::{Archive, ArchiveOptions, OwnerNameFn};
+pub use archived_database::ArchivedDatabase;
 pub use create::{CreateOptions, create};
 pub use error::BackupError;
+pub use file_backup::FileBackup;
 pub use manifest::{BackupPart, Manifest, UnusableReason, Verified};
 pub use programs::Programs;
 pub use repository::{BackupRepository, RepositoryContents};

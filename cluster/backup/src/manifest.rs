@@ -3,8 +3,17 @@
 use conclave_cluster_state::database::Lsn;
 use serde::{Deserialize, Serialize};
 
-/// Version of the manifest format.
-pub(crate) const VERSION: u32 = 1;
+use crate::wal::{Segment, SegmentSize};
+
+/// The latest version of the manifest format.
+pub(crate) const VERSION: u32 = 2;
+/// The PostgreSQL version in the manifest of a backup that has only files and keys.
+pub(crate) const EXTERNAL_DATABASE: &str = "external";
+
+/// Returns the version of a new manifest. Version 0.4 reads only version 1, and so refuses other segment sizes.
+pub(crate) fn version_for(segment_size: SegmentSize) -> u32 {
+    if segment_size == SegmentSize::LARGE { 1 } else { VERSION }
+}
 
 /// Description of a complete base backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +41,9 @@ pub struct Manifest {
     /// Minimum WAL position that recovery must reach. The backup itself contains the WAL up to here.
     #[serde(with = "lsn")]
     pub end_lsn: Lsn,
+    /// The database's WAL segment size.
+    #[serde(default)]
+    pub segment_size: SegmentSize,
     /// Size of the data directory.
     pub bytes: u64,
     /// The parts of a gzipped tar archive of the data directory.
@@ -77,6 +89,21 @@ impl Manifest {
             return Err(UnusableReason::Newer(version));
         }
         serde_json::from_slice(text).map_err(damaged)
+    }
+
+    /// Returns the segment in which recovery starts.
+    pub fn first_segment(&self) -> Segment {
+        Segment::containing(self.timeline, self.start_lsn, self.segment_size)
+    }
+
+    /// Returns the segment in which the backup ends.
+    pub fn last_segment(&self) -> Segment {
+        Segment::containing(self.timeline, self.end_lsn, self.segment_size)
+    }
+
+    /// Returns whether the backup contains the database, which it does unless that is external.
+    pub fn has_database(&self) -> bool {
+        self.postgres_version != EXTERNAL_DATABASE
     }
 
     /// Returns the size of the backup in the repository.

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 
 use crate::manifest::Manifest;
 use crate::monitor::BackupStatus;
-use crate::state::{FileVerifier, incomplete_backup};
+use crate::state::{FileVerifier, StateStatus, incomplete_backup};
 use crate::target_check::CheckedTarget;
-use crate::{ArchiveOptions, BackupError, BackupRepository, create, prune};
+use crate::{ArchiveOptions, BackupError, BackupRepository, FileBackup, create, prune};
 
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// A failed trial restore is repeated after this time, because the target may only have been unreachable.
@@ -27,6 +27,7 @@ pub(crate) fn start(
     options: &ArchiveOptions,
     target: CheckedTarget,
     backups: watch::Receiver<BackupStatus>,
+    state: watch::Receiver<StateStatus>,
     tasks: &Tasks,
 ) -> watch::Receiver<Option<String>> {
     let (backup_error, receiver) = watch::channel(None);
@@ -43,6 +44,7 @@ pub(crate) fn start(
         options: options.clone(),
         target,
         backups,
+        state,
         gap_closed_at: None,
         backup_error,
         backup_failed_at: None,
@@ -67,6 +69,7 @@ struct Scheduler {
     options: ArchiveOptions,
     target: CheckedTarget,
     backups: watch::Receiver<BackupStatus>,
+    state: watch::Receiver<StateStatus>,
     /// The time of the last backup after a gap. It limits their rate in a target that keeps losing WAL.
     gap_closed_at: Option<Instant>,
     backup_error: watch::Sender<Option<String>>,
@@ -81,7 +84,7 @@ struct Scheduler {
 
 impl Work for Scheduler {
     async fn round(&mut self) -> RoundResult {
-        let system_id = self.options.consensus.state().borrow().database().system_id.clone();
+        let system_id = self.options.system_id();
         let Some((system_id, repository)) = system_id.zip(self.target.current()?) else {
             return Ok(Round::NotDue);
         };
@@ -184,7 +187,7 @@ impl Scheduler {
         if !self.may_retry(self.backup_failed_at) {
             return Ok(());
         }
-        let creating = async { create(repository, &(self.options.create_options)()?).await };
+        let creating = self.create_backup(repository);
         let created = progress::allow(progress::LONG_ROUND, creating).await;
         match &created {
             Ok(manifest) => tracing::info!(backup = manifest.id, closes_gap, "created the scheduled backup"),
@@ -203,6 +206,31 @@ impl Scheduler {
             });
         }
         Ok(())
+    }
+
+    async fn create_backup(&self, repository: &BackupRepository) -> Result<Manifest, BackupError> {
+        let options = &self.options;
+        if !options.database.is_external() {
+            return create(repository, &(options.create_options)()?).await;
+        }
+        let backup = FileBackup {
+            repository,
+            identity: &options.identity,
+            owner: (options.owner)(),
+        };
+        let state = options.consensus.linearizable().await?;
+        let propose = |command| options.consensus.propose(command);
+        backup
+            .create(&state, propose, || std::future::ready(self.archiving_problem()))
+            .await
+    }
+
+    fn archiving_problem(&self) -> Option<String> {
+        if self.options.database.serving_epoch().is_none() {
+            return Some("this node is no longer the leader".into());
+        }
+        let details = self.state.borrow().details.clone();
+        details.error.or(details.warning)
     }
 
     /// Prunes, and records a failure in the cluster state, so that the next primary reports and retries it too.

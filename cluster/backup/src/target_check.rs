@@ -165,7 +165,8 @@ async fn check(options: &ArchiveOptions, owner: &mut Option<String>) -> Result<O
         Some(known) => options.target.open_known(known, cluster_key).await.map(Some),
         None => Ok(None),
     };
-    let Some(system_id) = state.database().system_id.as_deref().filter(|_| is_primary) else {
+    let system_id = state.archive_id(options.database.is_external());
+    let Some(system_id) = system_id.as_deref().filter(|_| is_primary) else {
         return opened;
     };
     let user = TargetUser {
@@ -206,13 +207,16 @@ async fn check(options: &ArchiveOptions, owner: &mut Option<String>) -> Result<O
 /// Releases 1 to 3 did not record their target. An empty one is a share that is not mounted, if this server has
 /// archived.
 async fn reject_emptied_target(options: &ArchiveOptions) -> Result<(), BackupError> {
+    let Some(database) = options.database.managed() else {
+        return Ok(());
+    };
     if !options.target.open().await?.databases().await?.is_empty() {
         return Ok(());
     }
-    let client = connect(options.database.local()).await?;
+    let client = connect(database.local()).await?;
     let slot = ArchiveSlot {
         client: &client,
-        server: options.database.local(),
+        server: database.local(),
     };
     if !slot.is_from_old_release().await? {
         return Ok(());

@@ -103,11 +103,30 @@ pub struct RestoreHold {
     pub since: Timestamp,
 }
 
+/// Returns the number that replaces PostgreSQL's system identifier in the backups of a cluster with an external
+/// database. It is the FNV-1a hash of the cluster's ID, so it stays the same when the database moves.
+pub fn external_archive_id(cluster_id: &str) -> String {
+    let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
+    for byte in cluster_id.bytes() {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    }
+    hash.to_string()
+}
+
 impl ClusterState {
+    /// Returns the system identifier under which a backup target stores this cluster.
+    pub fn archive_id(&self, is_database_external: bool) -> Option<String> {
+        if is_database_external {
+            return self.facts().map(|facts| external_archive_id(&facts.cluster_id));
+        }
+        self.database().system_id.clone()
+    }
+
     /// Returns the progress of the backups of the current database in the current target.
     pub fn backup_progress(&self) -> Option<BackupProgress> {
         let progress = self.setting(&BACKUP_PROGRESS).ok()??;
-        let is_current_database = self.database().system_id.as_ref() == Some(&progress.system_id);
+        let is_external = self.database().system_id.is_none();
+        let is_current_database = self.archive_id(is_external)? == progress.system_id;
         (is_current_database && self.is_backup_target(&progress.target_id)).then_some(progress)
     }
 

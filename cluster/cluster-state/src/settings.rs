@@ -83,6 +83,10 @@ pub const BACKUP_PROGRESS: Setting<BackupProgress> = Setting::new("backup.status
 pub const BACKUP_VERIFICATION: Setting<BackupVerification> = Setting::new("backup.status.verification");
 /// The error of the last attempt to remove old backups, until an attempt succeeds.
 pub const BACKUP_PRUNE_ERROR: Setting<String> = Setting::new("backup.status.prune_error");
+/// With an external database, the position that replaces the WAL position in the archive. Each backup advances it.
+pub const BACKUP_MARKER: Setting<u64> = Setting::new("backup.status.marker");
+/// With an external database, the last timeline of the archive that a leader has reserved.
+pub const BACKUP_TIMELINE: Setting<u32> = Setting::new("backup.status.timeline");
 /// The latest request to remove archived files, with its outcome.
 pub const BACKUP_CLEANUP: Setting<BackupCleanup> = Setting::new("backup.status.cleanup");
 /// The point from which the database was last restored.
@@ -331,6 +335,8 @@ impl ClusterState {
             self.setting(&BACKUP_VERIFICATION).err(),
             self.setting(&BACKUP_PRUNE_ERROR).err(),
             self.setting(&BACKUP_CLEANUP).err(),
+            self.setting(&BACKUP_MARKER).err(),
+            self.setting(&BACKUP_TIMELINE).err(),
             self.setting(&RESTORE_ORIGIN).err(),
             self.setting(&RESTORE_HOLD).err(),
             self.setting(&DATABASE_TOKEN).err(),

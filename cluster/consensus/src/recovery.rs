@@ -91,7 +91,7 @@ pub async fn recover_single_node(data_dir: &Path, peer_address: &str) -> Result<
         IrreversibleStep::new(StepKind::ClusterRecovered, &identity.name, &action, &evidence).add_to(&mut state, index);
     }
     storage
-        .write_single_node_snapshot(me, peer_address, applied, state)
+        .write_single_node_snapshot(me, peer_address, applied, state, None)
         .await?;
     Ok(RecoveredCluster {
         node: me,
@@ -184,6 +184,31 @@ impl StoppedNode {
         system_id: String,
         timeline: u32,
     ) -> Result<RecoveredCluster, ConsensusError> {
+        let recovered = self.remove_other_nodes(peer_address)?;
+        self.state.database_restored(self.me, system_id, timeline);
+        self.storage
+            .write_single_node_snapshot(self.me, peer_address, self.applied, self.state, None)
+            .await?;
+        Ok(recovered)
+    }
+
+    /// Turns this node into a single-node cluster that accepts the external database with this fingerprint.
+    ///
+    /// # Errors
+    /// Fails like [`Self::recover_with_database`].
+    pub async fn recover_with_external_database(
+        mut self,
+        peer_address: &str,
+        fingerprint: Option<String>,
+    ) -> Result<RecoveredCluster, ConsensusError> {
+        let recovered = self.remove_other_nodes(peer_address)?;
+        self.storage
+            .write_single_node_snapshot(self.me, peer_address, self.applied, self.state, fingerprint)
+            .await?;
+        Ok(recovered)
+    }
+
+    fn remove_other_nodes(&mut self, peer_address: &str) -> Result<RecoveredCluster, ConsensusError> {
         let removed_nodes = self.other_nodes();
         let index = self.applied.map_or(0, |applied| applied.index);
         if !self.state.force_single_node(self.me, index) {
@@ -193,10 +218,6 @@ impl StoppedNode {
             ));
         }
         check_address(&self.state, self.me, peer_address)?;
-        self.state.database_restored(self.me, system_id, timeline);
-        self.storage
-            .write_single_node_snapshot(self.me, peer_address, self.applied, self.state)
-            .await?;
         Ok(RecoveredCluster {
             node: self.me,
             removed_nodes,
@@ -268,7 +289,7 @@ pub async fn restore(
     let peer_address = conclave_net::host_port(address, ports.peer);
     let storage = OfflineStorage::open(raft_dir).await?;
     storage
-        .write_single_node_snapshot(me, &peer_address, Some(applied), state)
+        .write_single_node_snapshot(me, &peer_address, Some(applied), state, None)
         .await?;
     // The identity is stored last, so that its presence implies a complete restore.
     identity.store(&identity_dir(data_dir))?;
@@ -344,16 +365,17 @@ impl OfflineStorage {
         peer_address: &str,
         applied: Option<LogId>,
         mut state: ClusterState,
+        fingerprint: Option<String>,
     ) -> Result<(), ConsensusError> {
         let term = applied.map_or(1, |applied| applied.leader_id.term.max(1));
         let last = log_id_from_proto(conclave_proto::consensus::LogId {
             term,
             index: applied.map_or(1, |applied| applied.index + 1),
         });
-        // The operator has chosen this node's managed database, which may be older than the cluster state.
+        // The operator has chosen this node's database, which may be older than the cluster state.
         let acceptance = DATABASE_ACCEPTANCE.put(&DatabaseAcceptance {
             id: uuid::Uuid::now_v7(),
-            fingerprint: None,
+            fingerprint,
         });
         let request = RequestId(uuid::Uuid::now_v7());
         let _stored = state.apply(last.index, Proposal::new(request, clock::now(), acceptance));

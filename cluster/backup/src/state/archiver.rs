@@ -1,7 +1,6 @@
 //! The task that archives the cluster state while this node has the primary.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::database::Lsn;
@@ -12,9 +11,9 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::backlog::{ArchiverContext, Backlog};
+use super::position_source::PositionSource;
 use super::sampler;
 use crate::monitor::BackupStatus;
-use crate::session::connect;
 use crate::target_check::CheckedTarget;
 use crate::{ArchiveOptions, BackupError};
 
@@ -29,6 +28,8 @@ pub(crate) struct StateStatus {
     pub(crate) details: StateArchiveDetails,
     /// Every change before this position is archived, with the contents of its files.
     pub(crate) complete_until: Lsn,
+    /// Every change before this time is archived, with the contents of its files.
+    pub(crate) complete_at: Option<jiff::Timestamp>,
     /// An operator has deleted the archive before this position, so that WAL is no longer needed.
     pub(crate) discarded_until: Lsn,
 }
@@ -124,9 +125,9 @@ struct Session {
 
 impl Session {
     async fn open(context: &ArchiverContext, epoch: u64) -> Result<Self, BackupError> {
-        let database = Arc::new(connect(context.options.database.local()).await?);
+        let database = PositionSource::open(&context.options.database).await?;
         let queue = watch::Sender::default();
-        let backlog = Backlog::open(context.clone(), Arc::clone(&database), queue.clone()).await?;
+        let backlog = Backlog::open(context.clone(), database.clone(), queue.clone()).await?;
         let consensus = context.options.consensus.clone();
         let flush_target = context.flush_target.subscribe();
         let is_stopping = context.is_stopping.clone();

@@ -2,7 +2,6 @@
 
 mod cleanup;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::database::Lsn;
@@ -10,20 +9,22 @@ use conclave_runtime::clock;
 use conclave_runtime::job::{self, Round};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_postgres::Client;
 
 use super::StateStatus;
+use super::external::reserve_timeline;
+use super::position_source::PositionSource;
 use super::record::Position;
 use super::sampler::{Queue, Sample};
 use super::writer::Writer;
 use crate::monitor::BackupStatus;
-use crate::session::{commit_marker, query};
 use crate::target_check::CheckedTarget;
 use crate::{ArchiveOptions, BackupError};
 
 /// Maximum delay before changes are written to the archive. If the primary's node crashes, unwritten changes lose their
 /// exact WAL position.
 const MAX_WRITE_INTERVAL: Duration = Duration::from_secs(5);
+/// An external database outlives the nodes, and then lacks the files of this interval.
+const EXTERNAL_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between the attempts to archive contents that no reachable node had.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -41,7 +42,7 @@ pub(super) struct ArchiverContext {
 /// Pending work, which is preserved when the writer is reopened after an error.
 pub(super) struct Backlog {
     context: ArchiverContext,
-    database: Arc<Client>,
+    database: PositionSource,
     system_id: String,
     timeline: u32,
     queue: watch::Sender<Queue>,
@@ -67,19 +68,15 @@ struct OpenWriter {
 impl Backlog {
     pub(super) async fn open(
         context: ArchiverContext,
-        database: Arc<Client>,
+        database: PositionSource,
         queue: watch::Sender<Queue>,
     ) -> Result<Self, BackupError> {
-        let sql =
-            "SELECT system_identifier::text, ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int
-            FROM pg_control_system()";
-        let row = query("inspect the WAL", database.query_one(sql, &[])).await?;
-        let timeline: i32 = row.get(1);
+        let (system_id, timeline) = database.system_id_and_timeline().await?;
         Ok(Self {
             context,
             database,
-            system_id: row.get(0),
-            timeline: timeline.unsigned_abs(),
+            system_id,
+            timeline,
             queue_changes: queue.subscribe(),
             queue,
             open_writer: None,
@@ -114,9 +111,12 @@ impl Backlog {
         result
     }
 
-    async fn new_writer(&self) -> Result<OpenWriter, BackupError> {
+    async fn new_writer(&mut self) -> Result<OpenWriter, BackupError> {
         let repository = self.context.target.repository().await?;
         let options = self.context.options.clone();
+        if options.database.is_external() {
+            self.timeline = reserve_timeline(&options, &repository, &self.system_id, self.timeline).await?;
+        }
         let status = self.context.status.clone();
         // A backlog can take hours to upload, and the error that caused it no longer applies.
         let on_upload = Box::new(move || {
@@ -173,6 +173,17 @@ impl Backlog {
         let archived = self.context.status.borrow().details.archived_until;
         let queue = self.queue_changes.borrow_and_update();
         let sampled = queue.complete_until?;
+        if self.context.options.database.is_external() {
+            // A record without changes advances the recovery point.
+            let is_idle = queue.samples.is_empty();
+            let interval = if is_idle {
+                self.context.options.interval
+            } else {
+                EXTERNAL_WRITE_INTERVAL
+            };
+            let is_urgent = sampled.lsn > archived || *self.context.is_stopping.borrow();
+            return (is_urgent || written_at.is_none_or(|at| at.elapsed() >= interval)).then_some(sampled);
+        }
         let is_flush_requested = flush_target > archived && sampled.lsn >= flush_target;
         let is_due = !queue.samples.is_empty() && written_at.is_none_or(|at| at.elapsed() >= interval);
         (is_flush_requested || is_due).then_some(sampled)
@@ -187,7 +198,7 @@ impl Backlog {
         open.writer.write(&open.samples, complete_until).await?;
         if !std::mem::take(&mut open.samples).is_empty() {
             // The WAL archive then advances past a change of files even if the database is idle.
-            commit_marker(&self.database).await?;
+            self.database.mark().await?;
         }
         open.written_at = Some(Instant::now());
         self.context.status.send_modify(|status| {
@@ -212,6 +223,7 @@ impl Backlog {
         self.context.status.send_modify(|status| {
             if warning.is_none() {
                 status.complete_until = status.details.archived_until;
+                status.complete_at = writer.current_until.map(|position| position.time);
             }
             status.details.warning = warning;
         });

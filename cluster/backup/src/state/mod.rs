@@ -6,7 +6,9 @@
 mod archiver;
 mod backlog;
 mod chunks;
+mod external;
 mod keys;
+mod position_source;
 mod pruning;
 mod record;
 mod repair;
@@ -17,9 +19,11 @@ mod selection;
 mod writer;
 
 pub(crate) use archiver::{StateArchiver, StateStatus};
+pub use external::{ArchiveEnd, FilesAtTime, archive_end, files_at};
 pub use keys::{ArchivedKeys, has_keys, read_keys, read_keys_until};
 pub(crate) use repair::TargetChunks;
 pub use repair::{ArchivedChunks, FileVerifier, incomplete_backup, latest_files};
 pub use replay::Snapshot;
 pub use restore::{ArchivedState, archived_until, fetch_files, state_at};
+pub(crate) use sampler::differ;
 pub use selection::RestorePoint;

@@ -6,6 +6,7 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::database::Lsn;
 use conclave_cluster_state::files::{ContentHash, FileEntry, FilePath};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -15,7 +16,6 @@ use super::chunks::{CONCURRENCY, ChunkName, Visitor, walk};
 use super::keys;
 use super::record::{Change, RecordName};
 use super::selection::{RestorePoint, obsolete};
-use crate::wal::Segment;
 use crate::{BackupError, BackupRepository, Manifest};
 
 /// Returns the number of the oldest records that only backups before `oldest` needed.
@@ -29,7 +29,8 @@ pub(super) fn count_obsolete(records: &[RecordName], oldest: &Manifest) -> usize
 
 /// Returns the records up to the first one after a backup.
 pub(super) fn records_until<'a>(records: &'a [RecordName], backup: &Manifest) -> &'a [RecordName] {
-    let end = Segment::containing(backup.timeline, backup.end_lsn).end();
+    let end = backup.last_segment().end();
+    let end = if backup.has_database() { end } else { backup.end_lsn };
     let is_later = |name: &RecordName| (name.timeline, name.position.lsn) >= (backup.timeline, end);
     match records.iter().position(is_later) {
         Some(index) => &records[..=index],
@@ -95,10 +96,10 @@ impl Pruner<'_> {
     }
 
     /// Removes all keys, and all WAL except that of the primary's timeline from `first_kept` on.
-    pub(super) async fn remove_wal_and_keys(self, first_kept: Segment) -> Result<(), BackupError> {
+    pub(super) async fn remove_wal_and_keys(self, timeline: u32, first_kept: Lsn) -> Result<(), BackupError> {
         let contents = self.repository.contents(self.system_id).await?;
         for segment in contents.inventory.segments {
-            if segment.timeline < first_kept.timeline || segment.number < first_kept.number {
+            if segment.timeline < timeline || segment.end() <= first_kept {
                 self.repository.remove_segment(self.system_id, segment).await?;
             }
         }

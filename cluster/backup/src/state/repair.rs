@@ -59,8 +59,13 @@ impl FileVerifier {
 
 /// Returns the error for a backup that lacks the described files.
 pub fn incomplete_backup(backup: &Manifest, lost_files: &str) -> BackupError {
+    let contents = if backup.has_database() {
+        "the database"
+    } else {
+        "the other files"
+    };
     BackupError::Other(format!(
-        "backup {} has the database, but neither the cluster nor the target has an intact copy of {lost_files}. \
+        "backup {} has {contents}, but neither the cluster nor the target has an intact copy of {lost_files}. \
          Restore or delete those files, and create another backup",
         backup.id
     ))
@@ -157,6 +162,7 @@ impl ChunkSource for ArchivedChunks {
 /// The chunks in the target that a running node uses.
 pub(crate) struct TargetChunks {
     consensus: Consensus,
+    is_database_external: bool,
     checked: CheckedTarget,
     target: BackupTarget,
     /// A restored cluster can read the target before it has claimed it.
@@ -167,6 +173,7 @@ impl TargetChunks {
     pub(crate) fn new(options: &ArchiveOptions, checked: CheckedTarget) -> Self {
         Self {
             consensus: options.consensus.clone(),
+            is_database_external: options.database.is_external(),
             checked,
             target: options.target.clone(),
             unclaimed: OnceCell::new(),
@@ -186,7 +193,7 @@ impl TargetChunks {
 #[async_trait::async_trait]
 impl ChunkSource for TargetChunks {
     async fn chunk(&self, hash: ContentHash) -> Result<Option<Bytes>, FileSyncError> {
-        let system_id = self.consensus.state().borrow().database().system_id.clone();
+        let system_id = self.consensus.state().borrow().archive_id(self.is_database_external);
         let Some(system_id) = system_id else { return Ok(None) };
         let repository = self.repository().await.map_err(read_error)?;
         repository.chunk(&system_id, hash).await.map_err(read_error)

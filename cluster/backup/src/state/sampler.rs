@@ -9,14 +9,12 @@ use conclave_cluster_state::database::Lsn;
 use conclave_cluster_state::settings::{DATABASE_TOKEN, is_backup_status};
 use conclave_consensus::{Consensus, ConsensusError};
 use conclave_filesync::FileSync;
-use conclave_runtime::clock;
 use imbl::ordmap::DiffItem;
 use tokio::sync::watch;
-use tokio_postgres::Client;
 
+use super::position_source::PositionSource;
 use super::record::Position;
 use crate::BackupError;
-use crate::session::{QUERY_TIMEOUT, parse_lsn};
 
 /// Maximum sampling interval. It is the precision with which files match the database after a restore.
 const INTERVAL_MAX: Duration = Duration::from_millis(500);
@@ -81,24 +79,11 @@ pub(super) fn keys_differ(old: &ClusterState, new: &ClusterState) -> bool {
         || !old.nodes().keys().eq(new.nodes().keys())
 }
 
-fn differ(old: &ClusterState, new: &ClusterState) -> bool {
+/// Returns whether any archived part of the state differs.
+pub(crate) fn differ(old: &ClusterState, new: &ClusterState) -> bool {
     old.files().version() != new.files().version()
         || old.consul().kv().index() != new.consul().kv().index()
         || keys_differ(old, new)
-}
-
-async fn position(database: &Client) -> Result<Position, BackupError> {
-    const ACTION: &str = "read the current WAL position";
-    let query = database.query_typed("SELECT pg_current_wal_flush_lsn()::text", &[]);
-    let rows = tokio::time::timeout(QUERY_TIMEOUT, query)
-        .await
-        .map_err(|_| BackupError::Timeout(ACTION))?;
-    let rows = rows.map_err(BackupError::query(ACTION))?;
-    let lsn = parse_lsn(rows.first().map_or("", |row| row.get(0)))?;
-    Ok(Position {
-        lsn,
-        time: clock::now(),
-    })
 }
 
 /// Reads the current state. The last node to stop has no quorum, so nothing can change, and it uses its own copy.
@@ -127,7 +112,7 @@ async fn read_state(
 /// Takes a sample after every change and whenever `flush_target` requests a position. Returns only when a database
 /// query fails.
 pub(super) async fn run(
-    database: &Client,
+    database: &PositionSource,
     consensus: &Consensus,
     files: &FileSync,
     queue: &watch::Sender<Queue>,
@@ -137,7 +122,7 @@ pub(super) async fn run(
     let mut local = consensus.state();
     let mut last = None::<(Position, Arc<ClusterState>)>;
     loop {
-        let before = position(database).await?;
+        let before = database.position().await?;
         let state = match read_state(consensus, &mut is_stopping).await {
             Ok(state) => state,
             Err(error) => {
@@ -151,7 +136,7 @@ pub(super) async fn run(
             let pin = Arc::new(ClusterState::clone(&state));
             files.pin_files(&pin);
             let after = last.as_ref().map_or(before, |(position, _)| *position);
-            let until = position(database).await?;
+            let until = database.position().await?;
             let state = Arc::clone(&state);
             sample = Some(Sample {
                 after,

@@ -32,7 +32,7 @@ pub(super) struct Writer {
     /// The last archived sample.
     last: Option<Sample>,
     /// The position up to which that sample is known to have stayed current.
-    current_until: Option<Position>,
+    pub(super) current_until: Option<Position>,
     /// The state whose keys are archived.
     keys: Option<Arc<ClusterState>>,
     /// The number of records since the last full one.
@@ -125,6 +125,10 @@ impl Writer {
     /// archives them again.
     pub(super) async fn check_archived(&self) -> Result<(), BackupError> {
         let mut records = self.repository.records(&self.system_id).await?;
+        let is_superseded = records.last().is_some_and(|name| name.timeline > self.timeline);
+        if is_superseded && self.options.database.is_external() {
+            return Err(BackupError::other("another cluster has written to the backup target"));
+        }
         let needed = self.since_full + 1;
         let first = self.next_number.saturating_sub(needed as u64);
         records.retain(|name| name.timeline == self.timeline && name.number >= first);

@@ -6,12 +6,13 @@ mod complete;
 mod copies;
 mod database;
 mod disaster_recovery;
+mod external;
 mod failover;
 mod fidelity;
 mod full_target;
 mod hold;
+mod idle;
 mod keys;
-mod random;
 mod reporting;
 mod snapshots;
 mod target;
@@ -46,7 +47,6 @@ impl BackupDir {
 
     /// Returns a `backup` section with these additional keys.
     pub(crate) fn section(&self, more: Value) -> Value {
-        // Every node writes 16 MiB for each segment. One segment per second keeps two cores busy on three nodes.
         let mut section =
             json!({"target": self.target(), "passphrase_file": self.passphrase_file(), "segment_seconds": 3});
         section

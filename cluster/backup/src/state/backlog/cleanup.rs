@@ -6,9 +6,7 @@ use conclave_cluster_state::settings::BACKUP_CLEANUP;
 use super::Backlog;
 use crate::BackupError;
 use crate::retention::reject_newer_backups;
-use crate::session::commit_marker;
 use crate::state::pruning::{Pruner, count_obsolete, current_files, records_until};
-use crate::wal::Segment;
 
 impl Backlog {
     pub(super) async fn clean_up_if_requested(&mut self) -> Result<(), BackupError> {
@@ -43,7 +41,7 @@ impl Backlog {
         let system_id = &self.system_id;
         let pruner = Pruner { repository, system_id };
         repository.claim(system_id, &(options.owner)()).await?;
-        let position = commit_marker(&self.database).await?.lsn;
+        let position = self.database.mark().await?;
         let contents = repository.base_backups(system_id).await?;
         reject_newer_backups(&contents)?;
         let backups = contents.inventory.oldest_first();
@@ -54,9 +52,7 @@ impl Backlog {
                 self.context
                     .status
                     .send_modify(|status| status.discarded_until = position);
-                pruner
-                    .remove_wal_and_keys(Segment::containing(self.timeline, position))
-                    .await?;
+                pruner.remove_wal_and_keys(self.timeline, position).await?;
                 records.len()
             }
             None => 0,

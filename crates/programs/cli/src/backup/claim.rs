@@ -31,7 +31,8 @@ pub(super) async fn run(node: &NodeArgs, database: Option<String>) -> Result<()>
 
     let mut newer_writes = None;
     let mut taken_timeline = None;
-    if is_own_database && other_owner.is_some() {
+    // With an external database, the leader moves to a new timeline by itself.
+    if is_own_database && other_owner.is_some() && config.external_database.is_none() {
         let claimant = Claimant {
             system_id: &system_id,
             owner,

@@ -4,8 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use conclave_backup::wal::Segment;
-use conclave_backup::{BackupRepository, Manifest, Verified, state};
+use conclave_backup::{BackupRepository, FileBackup, Manifest, Verified, state};
 use conclave_config::NodeConfig;
 use conclave_filesync::FilesClient;
 use conclave_runtime::clock;
@@ -16,6 +15,7 @@ use serde_json::json;
 use super::local_cluster::LocalCluster;
 use super::{configured_target, describe_pruned, manifest_json};
 use crate::cluster::{NodeArgs, fetch_status};
+use crate::state_copy::fetch_state;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long an archive error is tolerated. The error may be stale, for example after a failover or a claim.
@@ -41,18 +41,22 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool:
     let repository = local.open(&target).await?;
     // A repository that belongs to another cluster is rejected before anything is copied.
     repository.claim(local.user()?.system_id, &local.incarnation).await?;
-    let mut options = conclave_node::backup_options(&config, &local.identity, local.incarnation.clone())?;
-    options.verify = verify;
-    if let Some(spool) = spool {
-        // A subdirectory is used because it will be emptied, which must not happen to the operator's own directory.
-        options.spool = spool.join("conclave-backup");
-    }
-    let manifest = conclave_backup::create(&repository, &options).await?;
+    let manifest = if config.external_database.is_some() {
+        back_up_files(node, &config, &local, &repository).await?
+    } else {
+        let mut options = conclave_node::backup_options(&config, &local.identity, local.incarnation.clone())?;
+        options.verify = verify;
+        if let Some(spool) = spool {
+            // The spool is emptied, which must not happen to the operator's own directory.
+            options.spool = spool.join("conclave-backup");
+        }
+        conclave_backup::create(&repository, &options).await?
+    };
     let cluster = FilesClient::new(&local.identity, &config.node.address.to_string(), config.ports.files)?;
     if let Some(lost) = cluster.lost_files().await? {
         bail!(state::incomplete_backup(&manifest, &lost));
     }
-    let has_files = wait_for_files(&config, &repository, &manifest).await?;
+    let has_files = !manifest.has_database() || wait_for_files(&config, &repository, &manifest).await?;
     if verify && has_files {
         let files = state::latest_files(&repository, &manifest.system_id).await?;
         let mut verifier = state::FileVerifier::default();
@@ -80,7 +84,71 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool:
     value["pruned"] = json!(pruned);
     value["has_files"] = json!(has_files);
     value["has_keys"] = json!(has_keys);
-    let contents = match (has_files, has_keys) {
+    let contents = describe_contents(&manifest, has_files, has_keys);
+    let removed = pruned
+        .map(|pruned| format!("\n{}", describe_pruned(&pruned)))
+        .unwrap_or_default();
+    let verified = if verify { " and verified" } else { "" };
+    let size = describe_size(&manifest);
+    let text = format!(
+        "backup {} is complete{verified}: {size}\n{contents}{removed}",
+        manifest.id
+    );
+    wait_until_counted(&config).await;
+    node.print_result(&value, &text);
+    Ok(())
+}
+
+async fn back_up_files(
+    node: &NodeArgs,
+    config: &NodeConfig,
+    local: &LocalCluster,
+    repository: &BackupRepository,
+) -> Result<Manifest> {
+    let backup = FileBackup {
+        repository,
+        identity: &local.identity,
+        owner: local.incarnation.clone(),
+    };
+    let admin = local.admin()?;
+    let state = fetch_state(node).await?;
+    let propose = |command| admin.propose(command);
+    Ok(backup.create(&state, propose, || leader_problem(config)).await?)
+}
+
+/// Returns the reason why the leader does not archive files.
+async fn leader_problem(config: &NodeConfig) -> Option<String> {
+    match fetch_status(config).await.map(|status| primary_archive(&status)) {
+        Ok(Some(archive)) if archive.files.is_none() => Some("the leader has no `backup` section".to_owned()),
+        Ok(Some(archive)) => archive.archiving_error().map(str::to_owned),
+        Ok(None) => Some("the leader is not responding".to_owned()),
+        Err(error) => Some(format!("{error:#}")),
+    }
+}
+
+fn describe_size(manifest: &Manifest) -> String {
+    if !manifest.has_database() {
+        return format!("{} bytes of files", manifest.bytes);
+    }
+    format!(
+        "{} bytes, {} stored; WAL {} to {} on timeline {}",
+        manifest.bytes,
+        manifest.stored_bytes(),
+        manifest.start_lsn,
+        manifest.end_lsn,
+        manifest.timeline
+    )
+}
+
+fn describe_contents(manifest: &Manifest, has_files: bool, has_keys: bool) -> &'static str {
+    match (has_files, has_keys) {
+        (_, true) if !manifest.has_database() => {
+            "it includes the files, the cluster state and the keys; back up the external database with its own tools"
+        }
+        (_, false) if !manifest.has_database() => {
+            "it includes the files, but neither the external database nor the cluster's keys: set \
+             `backup.passphrase_file`, or also run `conclave cluster backup`"
+        }
         (true, true) => "it includes the database, the files, the cluster state and the keys",
         (true, false) => {
             "it includes the database and the files, but not the cluster's keys: set `backup.passphrase_file`, \
@@ -90,23 +158,7 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool:
             "it includes only the database, because the primary's node does not archive files: \
              configure `backup.target` on all nodes, and run `conclave cluster restart --rolling`"
         }
-    };
-    let removed = pruned
-        .map(|pruned| format!("\n{}", describe_pruned(&pruned)))
-        .unwrap_or_default();
-    let text = format!(
-        "backup {} is complete{}: {} bytes, {} stored; WAL {} to {} on timeline {}\n{contents}{removed}",
-        manifest.id,
-        if verify { " and verified" } else { "" },
-        manifest.bytes,
-        manifest.stored_bytes(),
-        manifest.start_lsn,
-        manifest.end_lsn,
-        manifest.timeline,
-    );
-    wait_until_counted(&config).await;
-    node.print_result(&value, &text);
-    Ok(())
+    }
 }
 
 /// Waits until the status no longer reports `no_base_backup`. The backup is complete even if the status is unavailable.
@@ -123,10 +175,7 @@ async fn wait_until_counted(config: &NodeConfig) {
 
 /// Waits until the files are archived up to the end of a backup. Returns false if the primary's node archives none.
 async fn wait_for_files(config: &NodeConfig, repository: &BackupRepository, manifest: &Manifest) -> Result<bool> {
-    let end = (
-        manifest.timeline,
-        Segment::containing(manifest.timeline, manifest.end_lsn).end(),
-    );
+    let end = (manifest.timeline, manifest.last_segment().end());
     let mut last_healthy_at = Instant::now();
     loop {
         let is_archived = state::archived_until(repository, &manifest.system_id).await? >= Some(end);
@@ -153,6 +202,6 @@ async fn wait_for_files(config: &NodeConfig, repository: &BackupRepository, mani
 
 /// Returns the details of the `archive` component of the primary's node.
 fn primary_archive(status: &ClusterStatus) -> Option<ArchiveDetails> {
-    let report = status.primary()?.report.as_ref()?;
+    let report = status.archiving_node()?;
     Some(report.archive().cloned().unwrap_or_default())
 }

@@ -85,6 +85,37 @@ fn describe_timelines(inventory: &Inventory, lines: &mut Vec<String>) -> Vec<Val
 }
 
 fn describe(system_id: &str, contents: &RepositoryContents, lines: &mut Vec<String>) {
+    if contents.inventory.backups.values().all(|backup| backup.has_database()) {
+        describe_base_backups(system_id, contents, lines);
+    } else {
+        describe_file_backups(system_id, contents, lines);
+    }
+    for (id, reason) in &contents.unusable {
+        lines.push(format!("{id:<20} cannot be used: {reason}"));
+    }
+    for id in &contents.incomplete {
+        lines.push(format!(
+            "{id:<20} is incomplete: it is still being created, or was abandoned"
+        ));
+    }
+}
+
+fn describe_file_backups(system_id: &str, contents: &RepositoryContents, lines: &mut Vec<String>) {
+    lines.push(format!(
+        "database {system_id} is external, so its backups have only files and keys"
+    ));
+    lines.push(format!("{:<20} {:<9} {:>14} VERIFIED", "BACKUP", "TIMELINE", "BYTES"));
+    for manifest in contents.inventory.oldest_first() {
+        let verified = contents.verified.get(&manifest.id);
+        let verified = verified.map_or_else(|| "no".to_owned(), |verified| verified.at.to_string());
+        lines.push(format!(
+            "{:<20} {:<9} {:>14} {verified}",
+            manifest.id, manifest.timeline, manifest.bytes
+        ));
+    }
+}
+
+fn describe_base_backups(system_id: &str, contents: &RepositoryContents, lines: &mut Vec<String>) {
     lines.push(format!(
         "database {system_id}: {} WAL segments archived, {} bytes; last archived: {}",
         contents.inventory.segments.len(),
@@ -110,14 +141,6 @@ fn describe(system_id: &str, contents: &RepositoryContents, lines: &mut Vec<Stri
             manifest.bytes,
             manifest.stored_bytes(),
             verified.map_or_else(|| "no".to_owned(), |verified| verified.at.to_string())
-        ));
-    }
-    for (id, reason) in &contents.unusable {
-        lines.push(format!("{id:<20} cannot be used: {reason}"));
-    }
-    for id in &contents.incomplete {
-        lines.push(format!(
-            "{id:<20} is incomplete: it is still being created, or was abandoned"
         ));
     }
 }

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use conclave_backup::{BackupRepository, BackupTarget, TargetUser};
-use conclave_cluster_state::backup::{KnownTarget, RestoreHold, RestoreOrigin};
+use conclave_cluster_state::backup::{KnownTarget, RestoreHold, RestoreOrigin, external_archive_id};
 use conclave_cluster_state::database::DatabaseState;
 use conclave_cluster_state::settings::{BACKUP_TARGET, RESTORE_HOLD, RESTORE_ORIGIN};
 use conclave_config::NodeConfig;
@@ -34,12 +34,16 @@ impl LocalCluster {
     pub(super) async fn running(node: &NodeArgs) -> Result<Self> {
         let (config, admin) = node.connect()?;
         let inspection = admin.inspect().await?;
+        let external_id = config
+            .external_database
+            .as_ref()
+            .map(|_| external_archive_id(&inspection.cluster_id));
         Ok(Self {
             identity: identity(&config)?,
             incarnation: inspection.incarnation,
             origin: inspection.restore_origin,
             timeline: timeline(&inspection.database),
-            system_id: inspection.database.system_id,
+            system_id: external_id.or(inspection.database.system_id),
             target: inspection.backup_target,
             hold: inspection.restore_hold,
             admin: Some(admin),
@@ -63,7 +67,7 @@ impl LocalCluster {
             incarnation: cluster_incarnation(state),
             origin: state.setting(&RESTORE_ORIGIN)?,
             timeline: timeline(state.database()),
-            system_id: state.database().system_id.clone(),
+            system_id: state.archive_id(config.external_database.is_some()),
             target: state.setting(&BACKUP_TARGET)?,
             hold: state.setting(&RESTORE_HOLD)?,
             admin: None,

@@ -42,7 +42,7 @@ pub(crate) enum BackupCommand {
     /// Back up the database, the files and the cluster state.
     ///
     /// The cluster's keys are included if `backup.passphrase_file` is set. Together with the continuous archive, a
-    /// backup can be restored to any later point in time.
+    /// backup can be restored to any later point in time. An external database is not included.
     #[command(after_help = "Example:\n  conclave backup create --keep 7")]
     Create {
         #[command(flatten)]
@@ -81,7 +81,8 @@ pub(crate) enum BackupCommand {
     /// Restore the database, the files and the cluster state on this stopped or new node.
     ///
     /// The node becomes a single-node cluster, and is held. On a new machine, configure `backup.target` and
-    /// `backup.passphrase_file`, and do not run `conclave cluster init`.
+    /// `backup.passphrase_file`, and do not run `conclave cluster init`. An external database keeps its data, and
+    /// must be reachable.
     #[command(after_help = "Examples:\n  conclave backup restore\n  \
         conclave backup restore --to-time 2026-11-27T12:00:00Z --replace-database --give-up-other-nodes")]
     Restore(restore::RestoreCommand),
@@ -153,6 +154,7 @@ fn manifest_json(manifest: &Manifest) -> Value {
         "cluster_id": manifest.cluster_id,
         "made_by": manifest.made_by,
         "postgres_version": manifest.postgres_version,
+        "has_database": manifest.has_database(),
         "began_at": manifest.began_at,
         "ended_at": manifest.ended_at,
         "timeline": manifest.timeline,

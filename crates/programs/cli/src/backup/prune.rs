@@ -98,20 +98,20 @@ pub(super) async fn run(command: PruneCommand) -> Result<()> {
 }
 
 fn has_ready_primary(status: &conclave_status::ClusterStatus) -> bool {
-    let report = status.primary().and_then(|primary| primary.report.as_ref());
-    report.is_some_and(|report| report.ready)
+    status.archiving_node().is_some_and(|report| report.ready)
 }
 
-fn epoch(inspection: &Inspection) -> Result<u64> {
+/// Returns the replication epoch, or the Raft term with an external database.
+fn epoch(inspection: &Inspection) -> u64 {
     let config = inspection.database.replication_config.as_ref();
-    Ok(config.context("the cluster has no database yet")?.epoch)
+    config.map_or(inspection.term, |config| config.epoch)
 }
 
 /// Lets the primary's node remove archived files. Returns the number of removed chunks, or `None` if it is not done.
 async fn clean_up(admin: &AdminClient, scope: CleanupScope) -> Result<Option<usize>> {
     let request = BackupCleanup {
         id: uuid::Uuid::new_v4(),
-        epoch: epoch(&admin.inspect().await?)?,
+        epoch: epoch(&admin.inspect().await?),
         scope,
         outcome: None,
     };
@@ -120,7 +120,7 @@ async fn clean_up(admin: &AdminClient, scope: CleanupScope) -> Result<Option<usi
     while started.elapsed() < CLEANUP_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
         let inspection = admin.inspect().await?;
-        let is_same_epoch = epoch(&inspection)? == request.epoch;
+        let is_same_epoch = epoch(&inspection) == request.epoch;
         let stored = inspection.backup_cleanup.filter(|stored| stored.id == request.id);
         match stored.and_then(|stored| stored.outcome) {
             Some(CleanupOutcome::Removed { chunks }) => return Ok(Some(chunks)),

@@ -4,6 +4,8 @@
 //! the database replaced. If the command is interrupted between the two replacements, the node does not start, and the
 //! command can be repeated.
 
+mod external;
+
 use std::io::ErrorKind;
 
 use anyhow::{Context, Result, bail};
@@ -66,6 +68,10 @@ pub(crate) struct RestoreCommand {
     /// Restore even if the keys cannot decrypt some secrets. Their values must be set again.
     #[arg(long)]
     allow_missing_keys: bool,
+    /// With an external database, restore on a new node although the original cluster runs. `external_database` must
+    /// name a copy of the database.
+    #[arg(long)]
+    rehearsal: bool,
 }
 
 /// A restore that is complete in the working directory and in memory, and has not changed the node yet.
@@ -126,16 +132,7 @@ impl RestoreCommand {
         Ok((dir, keys.skipped))
     }
 
-    fn check_confirmed(&self, config: &NodeConfig, stopped: &StoppedNode, database: &StoppedDatabase) -> Result<()> {
-        let others = stopped.other_nodes();
-        if !others.is_empty() && !self.give_up_other_nodes {
-            bail!(
-                "{} are in this cluster and may have newer data. A restore turns this node into a single-node cluster: \
-                 the other nodes must be stopped, and wiped before they join again. To confirm, \
-                 add --give-up-other-nodes",
-                others.join(", ")
-            );
-        }
+    fn check_replacement(&self, config: &NodeConfig, database: &StoppedDatabase) -> Result<()> {
         if database.has_data() && !database.is_being_replaced() && !self.replace_database {
             bail!(
                 "this node already has a database. To replace it, add --replace-database; the old one is kept in {}",
@@ -144,6 +141,19 @@ impl RestoreCommand {
                     .join("postgres")
                     .join(database.unused_kept_name())
                     .display()
+            );
+        }
+        Ok(())
+    }
+
+    fn check_confirmed(&self, config: &NodeConfig, stopped: &StoppedNode) -> Result<()> {
+        let others = stopped.other_nodes();
+        if !others.is_empty() && !self.give_up_other_nodes {
+            bail!(
+                "{} are in this cluster and may have newer data. A restore turns this node into a single-node cluster: \
+                 the other nodes must be stopped, and wiped before they join again. To confirm, \
+                 add --give-up-other-nodes",
+                others.join(", ")
             );
         }
         if let Some(worker) = conclave_worker::worker_processes(&config.data_dir).first() {
@@ -165,7 +175,12 @@ impl RestoreCommand {
     ) -> Result<Vec<String>> {
         let client = server.connect(conclave_postgres::DATABASE).await?;
         let store = RecoveredStore(client.context("the backup has no database of a manager")?);
-        let lost = restore_keys::check(&store, source, stopped, &identity.cluster_key).await?;
+        let archive = restore_keys::KeyArchive {
+            repository: &source.repository,
+            system_id: source.system_id(),
+            timeline: source.plan.timeline,
+        };
+        let lost = restore_keys::check(&store, &archive, stopped, &identity.cluster_key).await?;
         // A node from `conclave cluster init` is known to lack the keys.
         let should_have_keys = identity.cluster_id == source.manifest.cluster_id;
         if !lost.is_empty() && should_have_keys && !self.allow_missing_keys {
@@ -189,6 +204,15 @@ impl RestoreCommand {
         stopped: &mut StoppedNode,
         database: &StoppedDatabase,
     ) -> Result<Prepared> {
+        let segment_size = source.manifest.segment_size;
+        if !segment_size.is_supported_by(stopped.state().cluster_version()) {
+            bail!(
+                "backup {} has WAL segments of {} MiB, which version 0.4 cannot use, and this cluster still admits \
+                 that version. Finalize its upgrade first, or restore on a new node",
+                source.manifest.id,
+                segment_size.mebibytes()
+            );
+        }
         let identity = identity(config)?;
         let options = RestoreOptions {
             programs: conclave_node::programs_for(config, &source.manifest)?,
@@ -253,6 +277,14 @@ pub(super) async fn run(command: RestoreCommand) -> Result<()> {
     let node = &command.node;
     let config = node.load()?;
     settings::warn_about_ignored_target(node, &config)?;
+    match &config.external_database {
+        Some(section) => external::run(&command, &config, section).await,
+        None => restore_with_database(command, config).await,
+    }
+}
+
+async fn restore_with_database(command: RestoreCommand, config: NodeConfig) -> Result<()> {
+    let node = &command.node;
     // Only a missing identity means a new node. An unreadable or damaged one is reported below.
     let (_dir, skipped_keys) = match NodeIdentity::load(&conclave_consensus::identity_dir(&config.data_dir)) {
         Err(NetError::File { source, .. }) if source.kind() == ErrorKind::NotFound => {
@@ -262,7 +294,8 @@ pub(super) async fn run(command: RestoreCommand) -> Result<()> {
     };
     let mut stopped = StoppedNode::open(&config.data_dir).await?;
     let database = open_database(&config)?;
-    command.check_confirmed(&config, &stopped, &database)?;
+    command.check_confirmed(&config, &stopped)?;
+    command.check_replacement(&config, &database)?;
     ensure_cluster_stopped(&config, &stopped).await?;
     let own_database = stopped.state().database().system_id.clone();
     let source = command.source(&config, own_database.as_deref()).await?;
@@ -371,7 +404,11 @@ fn report(command: &RestoreCommand, source: &RestoreSource, prepared: &Prepared)
         ));
     }
     let last_commit = restored.last_commit.unwrap_or(source.manifest.ended_at);
-    if let Some(time) = command
+    if let Some(time) = command.to_time.filter(|time| source.target != Target::Time(*time)) {
+        lines.push(format!(
+            "the cluster was idle from {last_commit:.0} until {time:.0}, so no change is missing"
+        ));
+    } else if let Some(time) = command
         .to_time
         .filter(|time| time.duration_since(last_commit) > MAX_COMMIT_PAUSE)
     {

@@ -1,12 +1,19 @@
 //! The part of `conclave backup restore` that checks whether the restored cluster can decrypt its secrets.
 
 use anyhow::Result;
-use conclave_backup::{BackupError, RestoreSource, state};
+use conclave_backup::{BackupError, BackupRepository, state};
 use conclave_cluster_state::Command;
 use conclave_consensus::StoppedNode;
 use conclave_net::ClusterKey;
 use conclave_secrets::undecryptable_values;
 use conclave_store::RecoveredStore;
+
+/// The archived keys of a cluster, and the timeline that a restore follows.
+pub(super) struct KeyArchive<'a> {
+    pub(super) repository: &'a BackupRepository,
+    pub(super) system_id: &'a str,
+    pub(super) timeline: u32,
+}
 
 pub(super) fn describe_skipped(count: usize) -> String {
     format!(
@@ -18,29 +25,29 @@ pub(super) fn describe_skipped(count: usize) -> String {
 /// are added to `stopped` first.
 pub(super) async fn check(
     store: &RecoveredStore,
-    source: &RestoreSource,
+    source: &KeyArchive<'_>,
     stopped: &mut StoppedNode,
     cluster_key: &ClusterKey,
 ) -> Result<Vec<String>> {
     let lost = undecryptable_values(store, stopped.state().settings(), cluster_key).await?;
-    let repository = &source.repository;
-    if lost.is_empty() || !repository.has_passphrase() || !state::has_keys(repository, source.system_id()).await? {
+    let repository = source.repository;
+    if lost.is_empty() || !repository.has_passphrase() || !state::has_keys(repository, source.system_id).await? {
         return Ok(lost);
     }
     // A copy that has claimed the target lacks the keys that the original created after the copy was restored.
-    for timeline in [source.plan.timeline, u32::MAX] {
+    for timeline in [source.timeline, u32::MAX] {
         add_archived_keys(source, timeline, stopped, cluster_key).await?;
     }
     Ok(undecryptable_values(store, stopped.state().settings(), cluster_key).await?)
 }
 
 async fn add_archived_keys(
-    source: &RestoreSource,
+    source: &KeyArchive<'_>,
     timeline: u32,
     stopped: &mut StoppedNode,
     cluster_key: &ClusterKey,
 ) -> Result<()> {
-    let archived = match state::read_keys_until(&source.repository, source.system_id(), timeline).await {
+    let archived = match state::read_keys_until(source.repository, source.system_id, timeline).await {
         Err(error @ (BackupError::Passphrase { .. } | BackupError::Damaged { .. })) => {
             eprintln!("warning: failed to read the archived keys: {error}");
             return Ok(());

@@ -82,9 +82,15 @@ fn print(node: &NodeArgs, system_id: &str, trial: &Trial) {
         true => "the passphrase decrypts the cluster's keys, and they decrypt all secrets",
         false => "the cluster's keys were not checked, because `backup.passphrase_file` is not set",
     };
+    let reached = trial.database.as_ref().map(|database| database.reached.to_string());
+    let last_commit = trial.database.as_ref().and_then(|database| database.last_commit);
+    let extent = match &reached {
+        Some(position) => format!("up to {position}"),
+        None => "beside its external database".to_owned(),
+    };
     let mut text = format!(
-        "backup {} can be restored up to {}, with {} files; {keys}",
-        trial.backup, trial.database.reached, trial.files
+        "backup {} can be restored {extent}, with {} files; {keys}",
+        trial.backup, trial.files
     );
     if trial.skipped_keys > 0 {
         text = format!(
@@ -93,8 +99,8 @@ fn print(node: &NodeArgs, system_id: &str, trial: &Trial) {
         );
     }
     let value = json!({
-        "system_id": system_id, "backup": trial.backup, "reached_lsn": trial.database.reached.to_string(),
-        "last_commit": trial.database.last_commit, "files": trial.files, "keys_verified": trial.has_keys,
+        "system_id": system_id, "backup": trial.backup, "reached_lsn": reached,
+        "last_commit": last_commit, "files": trial.files, "keys_verified": trial.has_keys,
         "skipped_keys": trial.skipped_keys,
     });
     node.print_result(&value, &text);

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use conclave_cluster_state::settings::STATE_BACKUP_KEYS;
 use conclave_config::NodeConfig;
-use conclave_consensus::{Backup, read_backup, recover_single_node, restore as restore_state};
+use conclave_consensus::{Backup, StoppedNode, read_backup, recover_single_node, restore as restore_state};
 use conclave_node::DataDirectoryLock;
 use conclave_node::settings::ClusterSettings;
 use conclave_runtime::durable::{self, Durability};
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
-use super::{NodeArgs, identity, lifecycle};
+use super::{NodeArgs, external_restore, identity, lifecycle};
 
 /// Writes a backup to a temporary file, verifies it by reading it back, and then renames it into place.
 pub(super) async fn backup(node: &NodeArgs, file: &Path) -> Result<()> {
@@ -74,6 +74,10 @@ pub(super) async fn restore(node: &NodeArgs, file: &Path, is_rehearsal: bool) ->
              add --rehearsal",
         )?;
     }
+    let mut external = None;
+    if let Some(section) = &config.external_database {
+        external = Some(external_restore::connect(section, &backup.about.cluster_id).await?);
+    }
     let mut value = backup_json(&backup, None);
     let summary = summary(&backup);
     lifecycle::prepare_data_dir(&config)?;
@@ -81,16 +85,26 @@ pub(super) async fn restore(node: &NodeArgs, file: &Path, is_rehearsal: bool) ->
     let ports = conclave_node::advertised_ports(&config);
     let address = config.node.address.to_string();
     let settings = ClusterSettings::read(&backup.state, &backup.cluster_key()?)?;
+    if external.is_some() {
+        external_restore::begin(&config)?;
+    }
     let restored = restore_state(&config.data_dir, &config.node.name, &address, ports, backup, &responses).await?;
     super::settings::after_state_restore(&config, &settings)?;
+    let next_step = if let Some(database) = &external {
+        let stopped = StoppedNode::open(&config.data_dir).await?;
+        external_restore::finish(&config, database, stopped).await?;
+        "the external database keeps its data, and the cluster is held until `conclave backup hold release --all`. \
+         This backup has no file contents: restore them with `conclave backup restore` before the first start"
+    } else {
+        "PostgreSQL is empty: restore its data and the files with `conclave backup restore` before the first start"
+    };
     value["node_id"] = json!(restored.node);
     value["given_up"] = json!(restored.removed_nodes);
     value["ca_certificate"] = json!(restored.ca_certificate);
     let text = format!(
         "restored {summary}\nthis node is now the only member, as node {}; {} must never start again with their \
-         old data\nPostgreSQL is empty: restore its data and the files with `conclave backup restore` before the first \
-         start\nstart the node with `conclave manager --config {}`, then add nodes with `conclave cluster \
-         join-token create`",
+         old data\n{next_step}\nstart the node with `conclave manager --config {}`, then add nodes with \
+         `conclave cluster join-token create`",
         restored.node,
         format_names(&restored.removed_nodes),
         node.config.display()

@@ -2,7 +2,6 @@
 
 use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::settings::{BACKUP_PRUNE_ERROR, BACKUP_TARGET};
-use conclave_postgres::Database;
 use conclave_runtime::clock;
 use conclave_status::details::{ArchiveDetails, VerificationDetails};
 use conclave_status::{CauseCode, Problem};
@@ -27,7 +26,7 @@ impl Backups {
             },
         };
         add_records(&mut details, &state, clock::now());
-        let is_primary = self.database.as_ref().and_then(Database::serving_epoch).is_some();
+        let is_primary = self.database.serving_epoch().is_some();
         Some((problem(&details, is_primary), details))
     }
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use conclave_backup::{
-    Archive, ArchiveOptions, BackupError, BackupTarget, CheckedTarget, CreateOptions, Manifest, OwnerNameFn, Programs,
-    Schedule, ShutdownFlush,
+    Archive, ArchiveOptions, ArchivedDatabase, BackupError, BackupTarget, CheckedTarget, CreateOptions, Manifest,
+    OwnerNameFn, Programs, Schedule, ShutdownFlush,
 };
 use conclave_config::{BackupSection, NodeConfig};
 use conclave_consensus::{Consensus, cluster_incarnation};
@@ -28,11 +28,13 @@ use crate::settings::LiveSettings;
 use key_backup::KeyBackup;
 pub use trial::{Trial, TrialOptions, describe_missing_files, describe_undecryptable, trial_restore};
 
-/// Returns the maximum age of a WAL segment before it is switched so that it can be archived. Returns `None` if backups
-/// are not configured.
+const IDLE_SEGMENT_AGE: Duration = Duration::from_secs(3600);
+
+/// Returns the age at which PostgreSQL closes a WAL segment that has only the probes' commits. The archive closes other
+/// segments itself. Returns `None` if backups are not configured.
 pub(crate) fn max_segment_age(config: &NodeConfig) -> Option<Duration> {
     let backup = config.backup.as_ref()?;
-    Some(Duration::from_secs(backup.segment_seconds))
+    Some(Duration::from_secs(backup.segment_seconds).max(IDLE_SEGMENT_AGE))
 }
 
 /// Returns the options for a verified base backup through this node. `owner` is the cluster's owner name in the
@@ -69,6 +71,11 @@ pub fn backup_options(
 /// # Errors
 /// Fails if that version or PostgreSQL's account is missing. The message names the package.
 pub fn programs_for(config: &NodeConfig, backup: &Manifest) -> Result<Programs> {
+    anyhow::ensure!(
+        backup.has_database(),
+        "backup {} has only files and keys: add the cluster's `external_database` section to the configuration",
+        backup.id
+    );
     let version = backup.postgres_version.as_str();
     let bin = conclave_postgres::programs_dir_of(version.parse()?, config.postgres_bin_dir.as_deref())?;
     let Some(bin) = bin else {
@@ -104,12 +111,21 @@ pub(crate) struct BackupParts {
     pub(crate) schema: watch::Receiver<bool>,
 }
 
+impl BackupParts {
+    fn archived_database(&self) -> ArchivedDatabase {
+        match &self.database {
+            Some(database) => ArchivedDatabase::Managed(Box::new(database.clone())),
+            None => ArchivedDatabase::External(Box::new(self.consensus.clone())),
+        }
+    }
+}
+
 /// This node's backup tasks.
 pub(crate) struct Backups {
     /// `None` if the configuration has no `backup` section.
     archive: Live<Option<Arc<Archive>>>,
     consensus: Consensus,
-    database: Option<Database>,
+    database: ArchivedDatabase,
     lacks_keys: watch::Receiver<bool>,
 }
 
@@ -134,7 +150,7 @@ impl Backups {
         Ok(Self {
             archive,
             consensus: parts.consensus.clone(),
-            database: parts.database.clone(),
+            database: parts.archived_database(),
             lacks_keys: keys.watch(tasks),
         })
     }
@@ -158,10 +174,10 @@ impl Backups {
 fn start_archive(parts: BackupParts, keys: KeyBackup, tasks: &Tasks) -> Result<Live<Option<Arc<Archive>>>> {
     let settings = parts.settings.clone();
     let start = move |config: &NodeConfig, tasks: &Tasks| {
-        let Some((section, database)) = config.backup.as_ref().zip(parts.database.as_ref()) else {
+        let Some(section) = &config.backup else {
             return Ok(None);
         };
-        let options = archive_options(&parts, config, section, database, keys.clone())?;
+        let options = archive_options(&parts, config, section, keys.clone())?;
         Ok(Some(Arc::new(Archive::start(&options, tasks))))
     };
     // The running archive follows `backup.keep`, so a change of that key does not interrupt a backup.
@@ -178,7 +194,6 @@ fn archive_options(
     parts: &BackupParts,
     config: &NodeConfig,
     section: &BackupSection,
-    database: &Database,
     keys: KeyBackup,
 ) -> Result<ArchiveOptions> {
     let state = parts.consensus.state();
@@ -194,6 +209,17 @@ fn archive_options(
         let owner = Arc::clone(&owner);
         move |repository, system_id| trial::run_scheduled(config.clone(), repository, system_id, owner()).boxed()
     };
+    let store = parts.store.clone();
+    let revision = move || {
+        let store = store.clone();
+        async move {
+            store
+                .revision()
+                .await
+                .map_err(|error| BackupError::Other(error.to_string()))
+        }
+        .boxed()
+    };
     let lacks_keys = move || {
         let keys = keys.clone();
         async move {
@@ -208,7 +234,7 @@ fn archive_options(
     Ok(ArchiveOptions {
         target: BackupTarget::new(section)?,
         owner,
-        database: database.clone(),
+        database: parts.archived_database(),
         consensus: parts.consensus.clone(),
         files: parts.files.clone(),
         identity: parts.identity.clone(),
@@ -218,6 +244,7 @@ fn archive_options(
         verify_schedule,
         create_options: Arc::new(create_options),
         verify: Arc::new(verify),
+        revision: Arc::new(revision),
         lacks_keys: Arc::new(lacks_keys),
     })
 }

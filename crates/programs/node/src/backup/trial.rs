@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail, ensure};
 use conclave_backup::plan::Target;
 use conclave_backup::state::{self, ArchivedChunks, ArchivedKeys};
 use conclave_backup::{
-    BackupError, BackupRepository, ProgressFn, RecoveredServer, RestoreOptions, RestoreSource, RestoredDatabase,
-    ScratchDirectory, Verified,
+    BackupError, BackupRepository, Manifest, ProgressFn, RecoveredServer, RestoreOptions, RestoreSource,
+    RestoredDatabase, ScratchDirectory, Verified,
 };
 use conclave_config::NodeConfig;
 use conclave_consensus::identity_dir;
@@ -18,6 +18,8 @@ use conclave_net::NodeIdentity;
 use conclave_runtime::{allow_blocking, clock};
 use conclave_store::RecoveredStore;
 use conclave_workdirs::ArchivedDirectories;
+
+use crate::ExternalConnection;
 
 /// The maximum number of files or values that a message names.
 const MAX_LISTED: usize = 5;
@@ -38,7 +40,8 @@ pub struct TrialOptions {
 pub struct Trial {
     /// The ID of the base backup.
     pub backup: String,
-    pub database: RestoredDatabase,
+    /// The recovered database, unless the database is external.
+    pub database: Option<RestoredDatabase>,
     /// The number of files.
     pub files: usize,
     /// Whether the archived keys were used to decrypt every secret. That needs the passphrase.
@@ -53,6 +56,16 @@ pub struct Trial {
 /// Fails if a real restore would fail or lose something.
 pub async fn trial_restore(config: &NodeConfig, repository: BackupRepository, options: TrialOptions) -> Result<Trial> {
     let system_id = &options.system_id;
+    let inventory = repository.base_backups(system_id).await?.inventory;
+    let newest = inventory.oldest_first().pop();
+    if let Some(newest) = newest.filter(|backup| !backup.has_database()) {
+        let id = options.backup.as_ref().unwrap_or(&newest.id);
+        let backup = inventory
+            .backups
+            .get(id)
+            .with_context(|| format!("the target has no backup {id}"))?;
+        return check_file_backup(config, &repository, backup, &options).await;
+    }
     let source = RestoreSource::plan(repository, system_id, Target::Latest, options.backup.as_deref(), None).await?;
     let repository = &source.repository;
     let keys = match repository.has_passphrase() {
@@ -67,11 +80,68 @@ pub async fn trial_restore(config: &NodeConfig, repository: BackupRepository, op
     }
     Ok(Trial {
         backup: source.manifest.id.clone(),
-        database,
+        database: Some(database),
         files,
         has_keys: keys.is_some(),
         skipped_keys: keys.map_or(0, |keys| keys.skipped),
     })
+}
+
+/// Reads all files of a cluster with an external database, and decrypts that database's secrets with the archived keys.
+async fn check_file_backup(
+    config: &NodeConfig,
+    repository: &BackupRepository,
+    backup: &Manifest,
+    trial: &TrialOptions,
+) -> Result<Trial> {
+    let system_id = &trial.system_id;
+    let is_owner = repository.owner(system_id).await? == trial.owner;
+    let requested = trial.backup.as_ref().map(|_| backup);
+    let time = requested.map(|backup| backup.ended_at);
+    let timeline = requested.map(|backup| backup.timeline);
+    let archived = state::files_at(repository, system_id, time, timeline).await?;
+    ensure!(
+        archived.is_complete,
+        "records of the files are missing after {:.0}: run `conclave backup create`",
+        archived.reached
+    );
+    let missing = state::fetch_files(repository, system_id, &archived.snapshot, None, &*trial.report).await?;
+    if !missing.is_empty() {
+        let problem = describe_missing_files(&missing);
+        if is_owner {
+            repository.clear_verified(backup).await.context(problem.clone())?;
+        }
+        bail!("{problem}. Run `conclave backup create`, which replaces damaged contents from the cluster");
+    }
+    let mut skipped_keys = 0;
+    if repository.has_passphrase() {
+        let keys = state::read_keys(repository, system_id).await?;
+        check_external_secrets(config, &keys).await?;
+        skipped_keys = keys.skipped;
+    }
+    if is_owner {
+        repository.set_verified(backup, &Verified { at: clock::now() }).await?;
+    }
+    Ok(Trial {
+        backup: backup.id.clone(),
+        database: None,
+        files: archived.snapshot.files().count(),
+        has_keys: repository.has_passphrase(),
+        skipped_keys,
+    })
+}
+
+async fn check_external_secrets(config: &NodeConfig, keys: &ArchivedKeys) -> Result<()> {
+    let section = config.external_database.as_ref().context(
+        "the files and keys are readable, but checking the secrets needs the cluster's `external_database` section",
+    )?;
+    let database = ExternalConnection::open(section).await?;
+    let cluster_id = keys.backup.about.cluster_id.as_str();
+    ensure!(
+        database.cluster_id() == Some(cluster_id),
+        "the external database does not belong to the backup's cluster, {cluster_id}"
+    );
+    check_decryption(&database.store, keys).await
 }
 
 pub(super) async fn run_scheduled(
@@ -199,9 +269,12 @@ async fn check_secrets(server: &RecoveredServer, keys: Option<&ArchivedKeys>) ->
     let Some((client, keys)) = client.zip(keys) else {
         return Ok(());
     };
-    let store = RecoveredStore(client);
+    check_decryption(&RecoveredStore(client), keys).await
+}
+
+async fn check_decryption(store: &RecoveredStore, keys: &ArchivedKeys) -> Result<()> {
     let cluster_key = keys.backup.cluster_key()?;
-    let lost = conclave_secrets::undecryptable_values(&store, keys.backup.state.settings(), &cluster_key).await?;
+    let lost = conclave_secrets::undecryptable_values(store, keys.backup.state.settings(), &cluster_key).await?;
     ensure!(lost.is_empty(), describe_undecryptable(&lost));
     Ok(())
 }

@@ -30,6 +30,7 @@ impl HealthReporter {
             return Finding::disabled(None);
         };
         let evidence = match details.files {
+            Some(_) if self.database.managed().is_none() => Evidence::Task("state archiver"),
             Some(_) => Evidence::Task("WAL archiver"),
             None => Evidence::Disabled,
         };
