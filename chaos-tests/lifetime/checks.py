@@ -71,9 +71,9 @@ def _check_requests(world: World) -> None:
 def _check_deployments(world: World) -> None:
     """Runs an operation on each instance, which compares its files with the cloud or needs its agent."""
     user = world.user
-    slots = {slot.deployment.id: slot for slot in world.slots if slot.deployment}
-    for execution in [user.start(name, "execute_operation", VERIFY) for name in slots]:
-        slot = slots[execution.deployment]
+    names = {slot: slot.deployment.holder_of_resources for slot in world.slots if slot.deployment}
+    executions = {slot: user.start(name, "execute_operation", VERIFY) for slot, name in names.items()}
+    for slot, execution in executions.items():
         deployment = slot.deployment
         # A broken deployment does not return to its slot, so it is reported once.
         slot.deployment = None

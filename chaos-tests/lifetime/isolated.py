@@ -42,6 +42,7 @@ def main(lab: Path, options: Options) -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     started = time.time()
     source = f"replay of {options.replay}" if options.replay else f"seed {options.seed}"
+    source += f" (--only {options.only})" if options.only else ""
     source += " (--external-database)" if options.external_database else ""
     log(f"{source} with {options.program}; the logs are in {lab}/logs")
     mount_programs(lab, options)
@@ -52,7 +53,7 @@ def main(lab: Path, options: Options) -> int:
             if options.replay:
                 runner.run(plan.parse(options.replay.read_text()), math.inf)
             else:
-                runner.run(plan.generate(options.seed), options.minutes * 60)
+                runner.run(plan.generate(options.seed, options.only), options.minutes * 60)
     except KeyboardInterrupt:
         log("the run was interrupted")
     shut_down(runner.world)

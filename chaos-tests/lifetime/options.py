@@ -13,6 +13,7 @@ class Options:
     newer_postgres: Path | None
     seed: int
     minutes: float
+    only: str
     replay: Path | None
     shrink: str | None
     keep_going: bool
@@ -33,6 +34,7 @@ def parse_options(arguments: list[str]) -> Options:
     add("--newer-postgres", type=_existing_path, help="the `bin` directory of a PostgreSQL to upgrade to")
     add("--seed", type=int, default=random.randrange(10**9), help="default: a new one")
     add("--minutes", type=float, default=30, help="the time after which no new step begins (default: 30)")
+    add("--only", default="", metavar="REGEX", help="draw only the actions and faults with matching names")
     add("--replay", type=_existing_path, metavar="FILE", help="run this step list instead of a seed")
     add("--shrink", metavar="TEXT", help="reduce the replayed list while a finding contains this text")
     add("--external-database", action="store_true", help="use a PostgreSQL that the cluster does not manage")

@@ -45,21 +45,24 @@ def format_steps(steps: list[Step]) -> str:
     return "".join(f"{step}\n" for step in steps)
 
 
-def _shuffled_names(kind: Kind, random: Random) -> Iterator[str]:
+def _shuffled_names(kind: Kind, random: Random, only: str) -> Iterator[str]:
     """Draws without replacement, so that a long run takes every step."""
     names = sorted(name for name, step in DEFINITIONS.items() if step.kind == kind for _ in range(step.weight))
-    while True:
+    names = [name for name in names if re.search(only, name)]
+    while names:
         yield from random.sample(names, len(names))
 
 
-def generate(seed: int) -> Iterator[Step]:
+def generate(seed: int, only: str = "") -> Iterator[Step]:
+    """Generates endless rounds, with the actions and faults whose names match the regular expression `only`."""
     random = Random(seed)
-    names = {kind: _shuffled_names(kind, random) for kind in Kind}
+    names = {kind: _shuffled_names(kind, random, "" if kind == Kind.WORK else only) for kind in Kind}
     while True:
         yield Step("use-agents")
         for kind in random.sample(ROUND, len(ROUND)):
             [seconds] = random.choices(list(DURATION_WEIGHTS), list(DURATION_WEIGHTS.values()))
-            yield Step(next(names[kind]), random.randrange(1000), seconds if kind == Kind.FAULT else 0)
+            if name := next(names[kind], None):
+                yield Step(name, random.randrange(1000), seconds if kind == Kind.FAULT else 0)
         yield CHECK
 
 

@@ -37,6 +37,8 @@ class Report:
             violation = Violation(check, "; ".join(details[:3]) + remainder)
             self.violations.append(violation)
             log(f"VIOLATION {check}: {violation.detail}")
+            for detail in details[3:50]:
+                log(f"  also: {detail}")
 
     def count(self, name: str, took_effect: bool = True) -> None:
         self.attempted[name] += 1

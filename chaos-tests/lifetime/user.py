@@ -26,6 +26,10 @@ class Deployment:
     # The periods in which it was installed, and no request was changing it.
     stable: list[Period] = field(default_factory=list)
 
+    @property
+    def holder_of_resources(self) -> str:
+        return f"{self.id}-child" if self.blueprint == "parent" else self.id
+
 
 @dataclass(frozen=True)
 class Execution:

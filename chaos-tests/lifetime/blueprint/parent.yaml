@@ -8,4 +8,5 @@ node_templates:
       resource_config:
         blueprint: {id: child, external_resource: true}
         deployment:
+          id: {concat: [{get_input: owner}, -child]}
           inputs: {owner: {get_input: owner}, size: {get_input: size}, image: {get_input: image}}

@@ -13,6 +13,8 @@ from .system import MOUNT_DISK, Freezer, create_disk, shell
 
 DATA_DIR = "/srv/data"
 MANAGER = r"^\S+/conclave manager$"
+RABBITMQ = r"^\S+/beam\.smp"
+INFLUXDB = r"^\S*influxd"
 WORKER = r"^\S+ worker$"
 
 
@@ -73,6 +75,9 @@ class Node(Machine):
         self.supervise()
 
     def supervise(self) -> None:
+        # A manager lowers the priority of these servers. Here, the other machines' processes would starve them.
+        for server in self.processes(f"{RABBITMQ}|{INFLUXDB}"):
+            server.reset_priority()
         with self.lock:
             should_run = self.is_enabled and self.init_pid and time.time() >= self.restart_after
             if should_run and not self.processes(MANAGER):

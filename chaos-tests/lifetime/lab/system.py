@@ -59,6 +59,12 @@ class Process:
         with suppress(ProcessLookupError):
             os.kill(self.pid, number)
 
+    def reset_priority(self) -> None:
+        """Gives all threads the test's own priority."""
+        with suppress(FileNotFoundError, ProcessLookupError):
+            for thread in os.listdir(f"/proc/{self.pid}/task"):
+                os.setpriority(os.PRIO_PROCESS, int(thread), os.nice(0))
+
 
 def namespace_processes(pid: int) -> list[Process]:
     """Returns the other processes in the PID namespace whose first process is `pid`."""

@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime
 
 from ..checks import finish_work
@@ -50,6 +50,15 @@ def continue_on(step: Context, survivor: Node) -> None:
     cluster.wait_until_serving(survivor)
 
 
+def add_nodes(step: Context) -> None:
+    """Usually takes the manual's last step. Otherwise, the following steps meet a cluster of one node."""
+    if step.chance(0.75):
+        # A refused join is repeated before the next check.
+        with suppress(NoEffect):
+            while len(step.cluster.members) < 3:
+                step.cluster.join(step.cluster.primary())
+
+
 def restore_in_place(step: Context, point: datetime | None) -> None:
     shut_down(step)
     try:
@@ -82,6 +91,7 @@ def restore_cluster(step: Context) -> None:
         world.clients.check_durability(step.node, "restore")
         step.cluster.run(step.node, "backup hold cancel --all")
         step.cluster.run(step.node, "backup hold release --all")
+    add_nodes(step)
 
 
 @action("backup claim", "cluster backup", "cluster restore", disrupts=True, excludes_faults=True)
@@ -105,6 +115,7 @@ def move_to_new_machine(step: Context) -> None:
         continue_on(step, new)
         step.world.clients.check_durability(new, "restore")
         cluster.require(new, "backup claim")
+    add_nodes(step)
 
 
 @action("cluster recover", weight=2, disrupts=True, excludes_faults=True, loses_workers=True)
@@ -129,3 +140,4 @@ def recover(step: Context) -> None:
     # The clients use every running node until the operator has wiped the others.
     time.sleep(10)
     continue_on(step, step.node)
+    add_nodes(step)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from ..lab import network
-from ..lab.node import MANAGER, WORKER, Node
+from ..lab.node import INFLUXDB, MANAGER, RABBITMQ, WORKER, Node
 from ..lab.system import Process, shell
 from ..report import NoEffect
 from ..waiting import poll
@@ -17,11 +17,13 @@ SERVERS = {
     "manager": MANAGER,
     "worker": WORKER,
     "postgres": r"^\S+/postgres -D /srv/data/postgres/data$|^postgres: node",
-    "rabbitmq": r"^\S+/beam\.smp",
-    "influxdb": r"^\S*influxd",
+    "rabbitmq": RABBITMQ,
+    "influxdb": INFLUXDB,
 }
 POSTGRES_PROCESSES = r"^\S+/postgres -D /srv/data/postgres/data$|^postgres: node.*(walreceiver|startup)"
 SERVICES = ("ldap", "webhook", "vault")
+# These causes do not affect a node's ability to report its position after a revert.
+HARMLESS_CAUSES = {"failover_paused", "node_drained", "no_base_backup", "settings_not_applied", "broker_unavailable"}
 # A slow process or disk stops for this many seconds at a time, which is below every timeout.
 PROCESS_STOP = 0.16
 DISK_STOP = 0.8
@@ -157,8 +159,8 @@ def revert_disk(step: Context) -> None:
     image = node.directory / "earlier.img"
     with step.world.operator, node.lock:
         generation = node.generation
-        if node not in step.cluster.members:
-            raise NoEffect("the node is no longer a member")
+        if node not in step.cluster.members or len(step.cluster.members) < 3:
+            raise NoEffect("the node is not one of at least three members")
         node.freeze_disk()
         try:
             shell(f"cp --sparse=always {node.image} {image}")
@@ -168,7 +170,7 @@ def revert_disk(step: Context) -> None:
 
     def is_redundant() -> bool:
         status = step.cluster.status()
-        return bool(status and len(status.members) >= 3 and status.codes <= {"failover_paused"})
+        return bool(status and len(status.members) >= 3 and status.codes <= HARMLESS_CAUSES)
 
     with step.world.operator:
         if node.generation != generation or not poll(is_redundant, timeout=30):
@@ -228,7 +230,7 @@ def packet_loss(step: Context) -> None:
 def cut_off_hosts(step: Context) -> None:
     """Cuts all hosts off together. The manual lets a policy heal a host that falls silent alone."""
     fleet = step.world.fleet
-    if not fleet.deployment or not fleet.is_idle():
+    if not poll(lambda: fleet.deployment and fleet.is_idle(), timeout=20):
         raise NoEffect("the hosts are being changed")
     fleet.submit(partial(drop, step, network.between(network.HOSTS, network.NODES)))
     time.sleep(step.seconds)
