@@ -2,7 +2,7 @@
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
 : "${cache:?}" "${repository:?}" "${portable_dir:?}" "${oldest_glibc:?}"
 
-suites=(dependencies advisories properties simulations full files api aws integrations backups killed matrix ledger patroni load agents image install machines rollback upgrades drills latency composition fuzz)
+suites=(dependencies advisories properties simulations full files api aws integrations backups killed matrix lifetime lifetime-replays patroni load agents image install machines rollback upgrades drills latency composition fuzz)
 
 check_suite_names() {
     local name
@@ -23,11 +23,11 @@ run_suites() {
         started=$SECONDS
         # Bash ignores `set -e` in a command whose status is tested, so the status is read afterwards.
         set +e
-        (set -e; "suite_$name")
+        (set -e; "suite_${name//-/_}")
         status=$?
         set -e
         [ "$status" -eq 0 ] || failed=1
-        results+=("$(printf '%-14s exit %-3s %5s s' "$name" "$status" $((SECONDS - started)))")
+        results+=("$(printf '%-16s exit %-3s %5s s' "$name" "$status" $((SECONDS - started)))")
     done
     printf '%s\n' "${results[@]}" >&2
     return "$failed"
@@ -62,8 +62,7 @@ suite_properties() {
 }
 
 suite_simulations() {
-    local seeds=${CONCLAVE_SIM_SEEDS-5000}
-    CONCLAVE_SEEDS=$seeds CONCLAVE_SIM_SEEDS=$seeds nextest --profile extended -E 'test(/simulation::/)'
+    CONCLAVE_SIM_SECONDS=${CONCLAVE_SIM_SECONDS-20} nextest --profile extended -E 'test(/simulation::/)'
 }
 
 # The fault scenarios and full-size variants whose logic a regular test covers more cheaply. Their #[ignore] names this
@@ -105,7 +104,7 @@ suite_integrations() {
 
 suite_backups() {
     local program package version command test found
-    local filter='test(/^faults::backup::random::/) + package(conclave-backup)'
+    local filter='package(conclave-backup)'
     for program in seaweedfs:4:weed:seaweedfs age:1.3:age:age_program; do
         IFS=: read -r package version command test <<< "$program"
         found=$(find_newer "$package" "$version" bin)
@@ -128,7 +127,33 @@ suite_matrix() {
     nextest --run-ignored only -E 'test(/^faults::health::matrix::/) + test(/::matrix_of_/)' "${names[@]}"
 }
 
-suite_ledger() { nextest --profile extended --run-ignored only -E 'test(/^faults::executions::cloud_ledger::/)'; }
+# Runs the lifetime test with these options. See docs/development/lifetime.md.
+lifetime() {
+    PYTHONPATH=chaos-tests /usr/bin/python3 -B -m lifetime --program "${CONCLAVE_PROGRAM-$CARGO_TARGET_DIR/debug/conclave}" \
+        --python-environment "$cache/cloudify-7.0.5" ${CONCLAVE_NEWER_POSTGRES:+--newer-postgres "$CONCLAVE_NEWER_POSTGRES"} "$@"
+}
+
+prepare_lifetime() {
+    need_packages e2fsprogs procps
+    [ -n "${CONCLAVE_PROGRAM-}" ] || build_development_programs
+    CONCLAVE_NEWER_POSTGRES=${CONCLAVE_NEWER_POSTGRES-$(find_newer postgresql 17 bin)}
+    [ -n "$CONCLAVE_NEWER_POSTGRES" ] || not_tested "PostgreSQL upgrades in the lifetime test: no newer version was found"
+}
+
+suite_lifetime() {
+    local options
+    read -ra options <<< "${CONCLAVE_LIFETIME-}"
+    prepare_lifetime
+    lifetime "${options[@]}"
+    [ ${#options[@]} -gt 0 ] || lifetime --external-database --minutes 10
+}
+
+suite_lifetime_replays() {
+    local list failed=0
+    prepare_lifetime
+    for list in chaos-tests/lifetime/replays/*.steps; do lifetime --replay "$list" || failed=1; done
+    return "$failed"
+}
 
 suite_patroni() { long_tests '^faults::clients::patroni::'; }
 

@@ -1,6 +1,5 @@
 //! Executions, operations and their files while managers fail.
 
-mod cloud_ledger;
 mod components;
 mod groups;
 mod hung_manager;
