@@ -58,6 +58,9 @@ pub enum MessagingError {
     /// The server had started, but no longer accepts connections.
     #[error("rabbitmq-server stopped responding: it {0}")]
     Unresponsive(Stalled),
+    /// The server is busy, but keeps failing connections or requests.
+    #[error("rabbitmq-server has passed no health check for {seconds} s")]
+    Unhealthy { seconds: u64 },
     /// The server was stopped on purpose, to restart it with a new password.
     #[error("the member keys were rotated, so the broker needs its new password")]
     PasswordRotated,

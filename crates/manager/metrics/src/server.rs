@@ -32,6 +32,8 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// InfluxDB is considered hung if it neither responds nor makes progress for this long.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A server that does not respond for this long is restarted even if it is busy, because failing can keep it busy.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ServerState {
@@ -241,6 +243,9 @@ impl Metrics {
             biased;
             reason = self.wait_for_exit(&mut server.child) => return Err(reason),
             response = response => response.map_err(|stalled| format!("InfluxDB has not responded: it {stalled}"))?,
+            () = tokio::time::sleep(BUSY_TIMEOUT) => {
+                return Err(format!("InfluxDB has not responded for {} s", BUSY_TIMEOUT.as_secs()));
+            }
         }
         Ok(server)
     }

@@ -13,6 +13,7 @@ mod job;
 mod layout;
 mod process;
 mod settings;
+mod watchdog;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -221,6 +222,10 @@ impl Supervisor {
             },
             error = self.monitor(server.process, start, is_new) => {
                 // The server is running but not responding.
+                server.stop(STOP_GRACE_PERIOD).await;
+                error
+            }
+            error = watchdog::wait_for_lasting_failure(&self.status, is_new) => {
                 server.stop(STOP_GRACE_PERIOD).await;
                 error
             }
