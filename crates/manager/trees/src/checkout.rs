@@ -177,6 +177,7 @@ impl Checkout {
     /// were deleted.
     pub fn evict(&mut self, delete: impl FnOnce() -> Result<bool>) -> Result<bool> {
         let _lock = self.lock()?;
+        self.copies.iter_mut().for_each(|(_, copy)| copy.forget_watch());
         if self.has_changes(None)? || self.copies.iter().any(|(_, copy)| copy.has_skipped_entries()) || !delete()? {
             return Ok(false);
         }

@@ -60,7 +60,6 @@ impl<'a> Capture<'a> {
 
     /// Scans again, and returns whether nothing has changed since the previous scan.
     pub(crate) fn rescan(&mut self) -> Result<bool> {
-        self.scan.watch = None;
         let scan = self.copy.scan(&self.directory, self.quota)?;
         let is_equal = scan.changes == self.scan.changes;
         self.scan = scan;
@@ -130,9 +129,18 @@ impl<'a> Capture<'a> {
 
     /// Applies the changes to the baseline in memory, and returns those that the store needs.
     pub(crate) fn finish(mut self) -> Vec<Change> {
+        if let Some(patch) = &mut self.copy.patch {
+            patch.paths.extend(self.scan.changes.paths().cloned());
+        }
+        let mut mark_committed = |path: &FilePath| {
+            if let Some(watch) = &mut self.copy.watch {
+                watch.suspects.remove(path);
+            }
+        };
         let paths = &mut self.copy.baseline.paths;
         let mut changes = Vec::new();
         for path in self.scan.changes.removed {
+            mark_committed(&path);
             let before = paths.remove(&path).map(|synced| synced.item);
             changes.push(Change {
                 path,
@@ -140,11 +148,13 @@ impl<'a> Capture<'a> {
                 after: None,
             });
         }
-        let mut is_complete = self.scan.exceeded.is_none();
-        for (path, _) in self.scan.changes.changed {
-            let synced = self.read.remove(&path);
-            is_complete &= synced.as_ref().is_some_and(|synced| synced.stamp.is_some());
-            let Some(synced) = synced else { continue };
+        for (path, scanned) in self.scan.changes.changed {
+            let Some(synced) = self.read.remove(&path) else {
+                continue;
+            };
+            if synced.stamp == Some(scanned) {
+                mark_committed(&path);
+            }
             let after = Some(synced.item.clone());
             let before = paths.insert(path.clone(), synced).map(|synced| synced.item);
             // After a `chown`, for example, only the stamp differs.
@@ -152,7 +162,6 @@ impl<'a> Capture<'a> {
                 changes.push(Change { path, before, after });
             }
         }
-        self.copy.watch = self.scan.watch.filter(|_| is_complete);
         changes
     }
 

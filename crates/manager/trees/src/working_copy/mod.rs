@@ -9,7 +9,9 @@ mod capture;
 mod describe;
 mod directory;
 mod links;
+mod mappings;
 mod parents;
+mod patch;
 mod plan;
 mod pull;
 mod quota;
@@ -17,6 +19,9 @@ mod recovery;
 mod reject;
 mod scan;
 mod sparse;
+#[cfg(test)]
+mod tests;
+mod walk;
 mod watch;
 
 use std::collections::HashSet;
@@ -29,11 +34,13 @@ use baseline::Baseline;
 pub use baseline::recorded_usage;
 pub(crate) use capture::Capture;
 use directory::{Directory, Stamp};
+use patch::Patch;
 pub use pull::OnConflict;
 pub use quota::{Quota, QuotaExceeded};
 use watch::ChangeWatch;
 
-/// If a state directory has a file of this name, its working copy also commits names that are not UTF-8.
+/// If a state directory has a file of this name, version 0.4 no longer uses it. Its working copy then also commits
+/// names that are not UTF-8, and saves patches of its baseline.
 pub const BINARY_NAMES_MARKER: &str = "binary-names";
 
 /// The settings of a [`WorkingCopy`].
@@ -58,13 +65,17 @@ pub struct WorkingCopy {
     options: WorkingCopyOptions,
     /// Loaded on first use.
     baseline: Baseline,
-    /// The metadata of the baseline's file when this process last read or wrote it. Another process may replace it.
-    baseline_stamp: Option<Stamp>,
+    /// The metadata of the baseline's files when this process last read or wrote them. Another one may replace them.
+    baseline_stamp: [Option<Stamp>; 2],
+    /// The differences between the baseline and its full file, if they are known.
+    patch: Option<Patch>,
     /// The version of the whole checkout that the baseline is known to match.
     pub(crate) pulled: Option<Tree>,
     /// Whether the saved baseline belongs to another directory, of which this one may be a copy.
     pub(crate) is_moved: bool,
-    /// Present only if the directory equalled the baseline before the events that the watch has queued.
+    /// The number of entries that the last full scan found.
+    scanned_entries: usize,
+    /// Knows the paths that may differ from the baseline.
     watch: Option<ChangeWatch>,
     /// Paths that cannot be stored and have been reported.
     reported: HashSet<Vec<u8>>,
@@ -79,7 +90,9 @@ impl WorkingCopy {
         Self {
             options,
             baseline: Baseline::default(),
-            baseline_stamp: None,
+            baseline_stamp: [None; 2],
+            patch: None,
+            scanned_entries: 0,
             pulled: None,
             is_moved: false,
             watch: None,
@@ -100,7 +113,7 @@ impl WorkingCopy {
         let identity = Some(directory.identity());
         let stamp = self.stamp_of_baseline();
         if self.baseline.directory != identity || stamp != self.baseline_stamp {
-            self.replace_baseline(self.load_baseline());
+            self.load_baseline();
             self.baseline_stamp = stamp;
         }
         if self.baseline.directory != identity {
@@ -111,6 +124,7 @@ impl WorkingCopy {
 
     fn replace_baseline(&mut self, baseline: Baseline) {
         self.baseline = baseline;
+        self.patch = None;
         self.pulled = None;
         self.is_moved = false;
         self.watch = None;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use conclave_cluster_state::files::FilePath;
 
-use super::baseline::SyncedPaths;
+use super::baseline::{Synced, SyncedPaths};
 use super::directory::Stamp;
 use crate::{Entries, Item};
 
@@ -17,12 +17,16 @@ pub(super) struct LocalChanges {
 }
 
 impl LocalChanges {
-    pub(super) fn between(baseline: &SyncedPaths, mut local: Vec<(FilePath, Stamp)>) -> Self {
+    /// Compares the sorted entries of a baseline, or of a part of it, with the local entries in that part.
+    pub(super) fn between<'a>(
+        baseline: impl IntoIterator<Item = (&'a FilePath, &'a Synced)>,
+        mut local: Vec<(FilePath, Stamp)>,
+    ) -> Self {
         local.sort_unstable_by(|left, right| left.0.cmp(&right.0));
         // A listing can repeat a name that is replaced while it is read.
         local.dedup_by(|left, right| left.0 == right.0);
         let mut changes = Self::default();
-        let mut known = baseline.iter().peekable();
+        let mut known = baseline.into_iter().peekable();
         for (path, stamp) in local {
             while let Some((removed, _)) = known.next_if(|(other, _)| **other < path) {
                 changes.removed.push(removed.clone());
@@ -34,6 +38,10 @@ impl LocalChanges {
         }
         changes.removed.extend(known.map(|(removed, _)| removed.clone()));
         changes
+    }
+
+    pub(super) fn paths(&self) -> impl Iterator<Item = &FilePath> {
+        self.changed.iter().map(|(path, _)| path).chain(&self.removed)
     }
 
     pub(super) fn is_empty(&self) -> bool {

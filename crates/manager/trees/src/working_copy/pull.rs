@@ -16,6 +16,7 @@ use super::baseline::Synced;
 use super::describe::{has_content, matching_item};
 use super::directory::{Directory, Stamp};
 use super::sparse::SparseFile;
+use super::watch::Suspicion;
 use super::{WorkingCopy, links, plan};
 use crate::edit::conflict_name;
 use crate::{Content, ContentReader, Entries, Item, ObjectReader};
@@ -54,6 +55,12 @@ impl WorkingCopy {
         let changes = plan::remote_changes(&self.baseline.paths, stored);
         if changes.is_empty() {
             return Ok(true);
+        }
+        // The baseline of a path can change without any change of the directory.
+        if let Some(watch) = &mut self.watch {
+            for path in changes.keys() {
+                watch.suspect(path.clone(), Suspicion::Modified);
+            }
         }
         let staging = self.options.state_dir.join("staging");
         let mut parents = Vec::new();

@@ -17,6 +17,7 @@ impl WorkingCopy {
     /// to a new directory below the state directory, and a warning names it.
     pub(crate) fn reject_local_changes(&mut self, stored: &Entries, reason: &str) -> Result<()> {
         let directory = self.open()?;
+        self.forget_watch();
         let changes = self.scan(&directory, Quota::UNLIMITED)?.changes;
         let name = format!("rejected-{}", uuid::Uuid::new_v4().simple());
         let rejected = self.options.state_dir.join(name);
@@ -24,7 +25,7 @@ impl WorkingCopy {
             let moved = move_away(&directory, path, *stamp, stored.get(path), &rejected);
             moved.map_err(directory.error("move", path.as_bytes()))?;
         }
-        for path in changes.changed.iter().map(|(path, _)| path).chain(&changes.removed) {
+        for path in changes.paths() {
             self.baseline.paths.remove(path);
         }
         self.pulled = None;

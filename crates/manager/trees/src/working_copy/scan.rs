@@ -1,25 +1,22 @@
 //! Finds the local changes of a working copy.
 
-use std::collections::VecDeque;
-use std::io;
-use std::os::fd::OwnedFd;
-
 use conclave_cluster_state::files::FilePath;
-use conclave_filesync::{is_not_found, summarize_files};
-use rustix::fs::{AtFlags, RawDir};
-use rustix::io::Errno;
+use conclave_filesync::summarize_files;
 
 use super::describe::FileMetadata;
 use super::directory::{Directory, Stamp};
 use super::plan::LocalChanges;
 use super::quota::SparseSizes;
-use super::watch::ChangeWatch;
+use super::walk::Walk;
+use super::watch::{ChangeWatch, Suspicion};
 use super::{BINARY_NAMES_MARKER, Quota, QuotaExceeded, WorkingCopy};
 use crate::Result;
 
 /// Minimum number of entries for using inotify. A smaller working copy is scanned every time, which takes less than a
 /// millisecond.
 const WATCH_FROM_ENTRIES: usize = 256;
+/// A single path takes about this many times as long to read as an entry of a listing.
+const PATH_COST: usize = 3;
 
 /// The result of a scan.
 #[derive(Default)]
@@ -28,60 +25,13 @@ pub(super) struct Scan {
     pub(super) changes: LocalChanges,
     pub(super) exceeded: Option<QuotaExceeded>,
     pub(super) sizes: SparseSizes,
-    /// Reports the changes that happen after the start of the scan.
-    pub(super) watch: Option<ChangeWatch>,
 }
 
 impl WorkingCopy {
     /// Compares the directory with the baseline.
     pub(super) fn scan(&mut self, directory: &Directory, quota: Quota) -> Result<Scan> {
-        let mut watch = match self.watch.take() {
-            Some(watch) if !watch.take_changes(self.options.is_excluded) => {
-                self.watch = Some(watch);
-                return Ok(Scan::default());
-            }
-            None if self.baseline.paths.len() >= WATCH_FROM_ENTRIES => ChangeWatch::new(),
-            watch => watch,
-        };
-        // Beyond this number, which exceeds the quota, only known paths and files are collected. That bounds the
-        // memory.
-        let limit = quota.entries.max(self.baseline.paths.len()).saturating_add(1);
-        let mut local = Vec::with_capacity(self.baseline.paths.len());
-        let mut pending = VecDeque::from([None]);
-        let mut excluded = Vec::new();
-        let mut known_inodes = None;
-        while let Some(parent) = pending.pop_front() {
-            let failed = || directory.error("list", parent.as_ref().map_or(b"".as_slice(), FilePath::as_bytes));
-            let opened = match directory.open_directory(parent.as_ref()) {
-                Err(cause) if is_not_found(&cause) => continue,
-                opened => opened.map_err(failed())?,
-            };
-            watch = watch.and_then(|watch| watch.with(&opened));
-            let collect = |name: &[u8], stamp: Stamp| {
-                let Some(path) = self.storable_path(parent.as_ref(), name) else {
-                    if parent.is_none() && stamp.is_directory() {
-                        excluded.extend(FilePath::new(name).ok());
-                    }
-                    return;
-                };
-                let is_known_file = |inode| {
-                    let inodes = known_inodes.get_or_insert_with(|| self.baseline.file_inodes());
-                    inodes.contains(&inode)
-                };
-                if local.len() < limit
-                    || self.baseline.paths.contains_key(&path)
-                    || stamp.file_inode().is_some_and(is_known_file)
-                {
-                    pending.extend(stamp.is_directory().then(|| Some(path.clone())));
-                    local.push((path, stamp));
-                }
-            };
-            list(&opened, collect).map_err(failed())?;
-        }
-        let watch = watch.and_then(|watch| watch_excluded(watch, directory, excluded));
-        let mut changes = LocalChanges::between(&self.baseline.paths, local);
+        let mut changes = self.local_changes(directory, quota.entries)?;
         if changes.is_empty() {
-            self.watch = watch;
             return Ok(Scan::default());
         }
         let sizes = sparse_sizes(directory, &changes);
@@ -97,8 +47,58 @@ impl WorkingCopy {
             changes,
             exceeded,
             sizes,
-            watch,
         })
+    }
+
+    /// Reads only the paths that may have changed, if the watch can name them.
+    fn local_changes(&mut self, directory: &Directory, max_entries: usize) -> Result<LocalChanges> {
+        let entries = self.baseline.paths.len().max(self.scanned_entries);
+        self.watch = self.watch.take().and_then(|watch| self.update_suspects(watch));
+        let has_few_suspects =
+            |watch: &ChangeWatch| !watch.needs_full_scan && watch.suspects.len() * PATH_COST <= entries;
+        if self.watch.as_ref().is_some_and(has_few_suspects)
+            && let Some(changes) = Walk::new(self, directory, max_entries).compare_suspects()?
+        {
+            return Ok(changes);
+        }
+        if self.watch.is_none() && entries >= WATCH_FROM_ENTRIES {
+            self.watch = ChangeWatch::new(entries);
+        }
+        Walk::new(self, directory, max_entries).compare_all()
+    }
+
+    /// Reads the watch's events. If anything has changed, the files that processes have mapped are suspected too.
+    fn update_suspects(&self, watch: ChangeWatch) -> Option<ChangeWatch> {
+        let mut watch = watch.read_events(self.options.is_excluded)?;
+        if watch.needs_full_scan || watch.suspects.is_empty() {
+            return Some(watch);
+        }
+        let user = self
+            .options
+            .owner
+            .map_or(rustix::process::geteuid().as_raw(), |(user, _)| user);
+        match super::mappings::shared_inodes(user) {
+            Ok(inodes) if inodes.is_empty() => {}
+            Ok(inodes) => {
+                for (path, synced) in &self.baseline.paths {
+                    let inode = synced.stamp.and_then(|stamp| stamp.file_inode());
+                    if inode.is_some_and(|inode| inodes.contains(&inode)) {
+                        watch.suspect(path.clone(), Suspicion::Modified);
+                    }
+                }
+            }
+            Err(error) => {
+                tracing::debug!(%error, "failed to read the memory mappings of operations; scanning all files");
+                watch.needs_full_scan = true;
+            }
+        }
+        // A process that has released its mapping meanwhile has caused an event.
+        watch.read_events(self.options.is_excluded)
+    }
+
+    /// Makes the next scan read every path.
+    pub(crate) fn forget_watch(&mut self) {
+        self.watch = None;
     }
 
     fn report_omitted(&mut self, paths: &[String]) {
@@ -131,7 +131,7 @@ impl WorkingCopy {
     }
 
     /// Returns the path of a directory entry, unless it is excluded or the store cannot hold it.
-    fn storable_path(&mut self, parent: Option<&FilePath>, name: &[u8]) -> Option<FilePath> {
+    pub(super) fn storable_path(&mut self, parent: Option<&FilePath>, name: &[u8]) -> Option<FilePath> {
         let bytes = match parent {
             None if (self.options.is_excluded)(name) => return None,
             None => name.to_vec(),
@@ -177,46 +177,4 @@ fn sparse_sizes(directory: &Directory, changes: &LocalChanges) -> SparseSizes {
         }
     }
     sizes
-}
-
-/// Watches directories that are not replicated, because inotify reports a write through a hard link only where that
-/// link is. Returns `None` if that fails, which makes the next use scan again.
-fn watch_excluded(mut watch: ChangeWatch, directory: &Directory, mut pending: Vec<FilePath>) -> Option<ChangeWatch> {
-    // No quota limits these directories.
-    const DIRECTORIES_MAX: usize = 1000;
-    for _ in 0..DIRECTORIES_MAX {
-        let Some(parent) = pending.pop() else {
-            return Some(watch);
-        };
-        let opened = directory.open_directory(Some(&parent)).ok()?;
-        watch = watch.with(&opened)?;
-        let collect = |name: &[u8], stamp: Stamp| {
-            if stamp.is_directory() && pending.len() < DIRECTORIES_MAX {
-                pending.extend(parent.join(name).ok());
-            }
-        };
-        list(&opened, collect).ok()?;
-    }
-    None
-}
-
-/// Passes the files, links and subdirectories of a directory to `visit`. Entries that disappear meanwhile are left out.
-fn list(directory: &OwnedFd, mut visit: impl FnMut(&[u8], Stamp)) -> io::Result<()> {
-    let mut buffer = Vec::with_capacity(32 << 10);
-    let mut reader = RawDir::new(directory, buffer.spare_capacity_mut());
-    loop {
-        let entry = match reader.next() {
-            None | Some(Err(Errno::NOENT)) => return Ok(()),
-            Some(entry) => entry?,
-        };
-        let name = entry.file_name();
-        if name == c"." || name == c".." {
-            continue;
-        }
-        match rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map(|stat| Stamp::of(&stat)) {
-            Ok(Stamp::Special) | Err(Errno::NOENT) => {}
-            Ok(stamp) => visit(name.to_bytes(), stamp),
-            Err(error) => return Err(error.into()),
-        }
-    }
 }
