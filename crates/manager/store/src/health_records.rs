@@ -1,12 +1,18 @@
-//! The last known health of each deployment, from which changes are reported.
+//! Finds the deployments whose health may have changed, and stores their assessments.
 
-use conclave_model::{DeploymentId, ExecutionId, HealthStatus, TenantName};
+use std::sync::Arc;
+
+use conclave_model::{DeploymentHealth, DeploymentId, ExecutionId, HealthStatus, TenantName};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
+use tokio::sync::OwnedMutexGuard;
+use uuid::Uuid;
 
 use crate::authority::Bookkeeping;
-use crate::connection::decode;
+use crate::list::health_page::{filters_of, urgency};
 use crate::{Store, StoreError};
+
+const MARKS_PER_BATCH: i64 = 500;
 
 /// The health of a deployment when it was last assessed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,56 +39,98 @@ pub struct HealthChange {
     pub execution_id: Option<ExecutionId>,
 }
 
+/// The role in which a manager assesses deployments.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Assessor {
+    /// A request updates only the summaries by which deployments are listed.
+    Request,
+    /// The leader also notices silent agents, updates the records and reports their changes.
+    Leader,
+}
+
+/// A batch of deployments to assess. A manager holds one at a time, so that its requests do not repeat the same work.
+pub struct StaleDeployments {
+    pub assessor: Assessor,
+    /// The changed and deleted deployments, and those that have them as components at any depth.
+    pub row_ids: Vec<i64>,
+    /// The number of the newest mark that the summaries lack, in this batch or a later one.
+    pub last_mark: i64,
+    pub has_more: bool,
+    /// Whether [`Store::execution_results_merge`] has work.
+    pub has_new_results: bool,
+    marks: Vec<i64>,
+    version: Uuid,
+    _turn: OwnedMutexGuard<()>,
+}
+
+/// The result of assessing a batch.
+#[derive(Default)]
+pub struct HealthAssessment {
+    summaries: Vec<Value>,
+    pub changes: Vec<HealthChange>,
+}
+
+impl HealthAssessment {
+    /// Adds the health of a deployment. A deployment of the batch that is not added counts as deleted.
+    pub fn add_summary(&mut self, row_id: i64, health: &DeploymentHealth, depends_on_viewer: bool) {
+        let deployment = &health.deployment;
+        self.summaries.push(json!({
+            "row_id": row_id,
+            "urgency": urgency(health.status),
+            "depends_on_viewer": depends_on_viewer,
+            "has_silent_host": !deployment.nonresponsive_hosts.is_empty(),
+            "filters": filters_of(deployment),
+            "name": deployment.display_name.to_lowercase(),
+            "instances": deployment.instances.total,
+            "execution_at": deployment.execution.as_ref().map(|execution| execution.created_at),
+            "blueprint_id": deployment.blueprint_id,
+        }));
+    }
+}
+
 impl Store {
-    /// Returns the records of all deployments.
+    /// Returns the next batch of deployments to assess, from the marks up to `last_mark`.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn health_records(&self) -> Result<Vec<HealthRecord>, StoreError> {
-        let rows = self
-            .client()
-            .await?
-            .read("SELECT to_jsonb(d) FROM health.deployments d", &[])
+    pub async fn health_stale(&self, assessor: Assessor, last_mark: i64) -> Result<StaleDeployments, StoreError> {
+        let turn = tokio::time::timeout(self.timeout(), Arc::clone(&self.health_turn).lock_owned()).await;
+        let turn = turn.map_err(|_| StoreError::Unavailable("timed out waiting for another assessment".into()))?;
+        let is_leader = assessor == Assessor::Leader;
+        let client = self.client().await?;
+        let sql = include_str!("health_stale.sql");
+        let row = client
+            .read_one(sql, &[&is_leader, &last_mark, &MARKS_PER_BATCH])
             .await?;
-        rows.iter().map(decode).collect()
+        Ok(from_row! { row => StaleDeployments,
+            assessor: assessor, _turn: turn, row_ids, last_mark, has_more, has_new_results, marks, version
+        })
     }
 
-    /// Returns the number of hosts whose agents do not respond. It can rise without any commit.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
-    pub async fn nonresponsive_hosts_count(&self) -> Result<i64, StoreError> {
-        let sql = "SELECT count(*) FROM nonresponsive_hosts";
-        Ok(self.client().await?.read_one(sql, &[]).await?.get(0))
-    }
-
-    /// Stores the changes, and queues their events in the same transaction. A change is skipped
-    /// if another manager has replaced its previous record. The records of deleted deployments are removed.
+    /// Stores an assessment, and queues its events in the same transaction. Returns false, and changes nothing, if
+    /// another manager has stored one since the batch was read.
     ///
     /// # Errors
     /// Fails if the database cannot be written.
-    pub async fn health_records_update(&self, changes: &[HealthChange]) -> Result<(), StoreError> {
-        let sql = "WITH changes AS (SELECT * FROM jsonb_to_recordset($1) AS c (tenant_name text, id text, status text,
-                settled text, previous_status text, previous_settled text, reason text, execution_id uuid,
-                is_reported boolean)),
-            added AS (INSERT INTO health.deployments SELECT tenant_name, id, status, settled FROM changes
-                WHERE previous_status IS NULL ON CONFLICT DO NOTHING RETURNING tenant_name, id),
-            updated AS (UPDATE health.deployments d SET status = c.status, settled = c.settled, is_restored = false
-                FROM changes c
-                WHERE (d.tenant_name, d.id, d.status, d.settled)
-                    = (c.tenant_name, c.id, c.previous_status, c.previous_settled)
-                RETURNING d.tenant_name, d.id)
-            SELECT queue_webhook_event(tenant_name, id, jsonb_build_object('type', 'deployment.health_changed',
-                'health', settled, 'previous_health', previous_settled, 'execution_id', execution_id,
-                'error', nullif(left(reason, 20000), '')))
-            FROM changes JOIN (TABLE added UNION ALL TABLE updated) stored USING (tenant_name, id)
-            WHERE is_reported";
+    pub async fn health_store(
+        &self,
+        stale: &StaleDeployments,
+        assessment: &HealthAssessment,
+    ) -> Result<bool, StoreError> {
+        let StaleDeployments {
+            version,
+            marks,
+            row_ids,
+            ..
+        } = stale;
+        let summaries = json!(assessment.summaries);
+        let changes = json!(assessment.changes);
+        let is_leader = stale.assessor == Assessor::Leader;
         let client = self.writer(&Bookkeeping).await?;
-        for batch in changes.chunks(500) {
-            client.write(sql, &[&json!(batch)]).await?;
-        }
-        let sql = "DELETE FROM health.deployments h
-            WHERE NOT EXISTS (SELECT FROM deployments d WHERE d.tenant_name = h.tenant_name AND d.id = h.id)";
-        client.write(sql, &[]).await.map(drop)
+        let sql = include_str!("health_assessment.sql");
+        let row = client
+            .write_one(sql, &[version, marks, row_ids, &summaries, &changes, &is_leader])
+            .await?;
+        Ok(row.get(0))
     }
 }

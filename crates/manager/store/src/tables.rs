@@ -135,6 +135,7 @@ pub const TABLES: &[Table] = &[
     cluster_data("directories.objects", Bound::Pruned),
     cluster_data("directories.state", Bound::Fixed).tolerated(&["collected_at"]),
     cluster_data("directories.versions", Bound::Pruned).repaired(&["created_at"]),
+    cluster_data("health.assessments", Bound::Fixed),
     cluster_data("health.clock", Bound::Fixed)
         .repaired(&["latest"])
         .tolerated(&["horizon", "probed_at"]),
@@ -148,6 +149,9 @@ pub const TABLES: &[Table] = &[
     cluster_data("health.hook_managers", Bound::Fixed),
     cluster_data("health.policy_errors", Bound::Objects),
     cluster_data("health.probes", Bound::Fixed),
+    cluster_data("health.stale_marks", Bound::Pruned),
+    cluster_data("health.summaries", Bound::Objects).tolerated(&["execution_key"]),
+    cluster_data("health.summary_counts", Bound::Objects),
     cluster_data("health.webhook_deliveries", Bound::Pruned)
         .repaired(&["created_at"])
         .tolerated(&["next_attempt_at"]),

@@ -18,7 +18,13 @@ const STATISTICS_SQL: &str = concat!(
         FROM executions WHERE status NOT IN ",
     ended!(),
     "),
-    pending AS (SELECT created_at FROM health.webhook_deliveries WHERE state = 'pending')
+    pending AS (SELECT created_at FROM health.webhook_deliveries WHERE state = 'pending'),
+    -- Until the upgrade is finalized, the leader may be of version 0.4, which does not maintain the counts.
+    statuses AS (
+        SELECT status, count(*) FROM health.deployments WHERE (SELECT finalized < 5 FROM upgrades.state) GROUP BY 1
+        UNION ALL
+        SELECT ($1::text[])[urgency + 1], sum(count) FROM health.summary_counts
+        WHERE facet = health.facet('') AND (SELECT finalized >= 5 FROM upgrades.state) GROUP BY 1)
     SELECT jsonb_build_object(
         'results', ARRAY(SELECT to_jsonb(r) FROM (
             SELECT workflow, status, duration, sum(count) AS count, sum(seconds) AS seconds
@@ -27,8 +33,7 @@ const STATISTICS_SQL: &str = concat!(
         'queued', (SELECT count(*) FROM active WHERE is_queued),
         'queue_age_seconds', (SELECT greatest(extract(epoch FROM now() - min(since)), 0)::bigint FROM active
             WHERE is_queued),
-        'deployments', (SELECT coalesce(jsonb_object_agg(status, count), '{}')
-            FROM (SELECT status, count(*) FROM health.deployments GROUP BY 1) d),
+        'deployments', (SELECT coalesce(jsonb_object_agg(status, count), '{}') FROM statuses),
         'policies', (SELECT coalesce(jsonb_object_agg(state, count), '{}')
             FROM (SELECT state, count(*) FROM policy_states GROUP BY 1) p),
         'started_agents', (SELECT count(*) FROM agent_liveness WHERE state = 'started'),
@@ -95,7 +100,8 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be read.
     pub async fn work_statistics(&self) -> Result<WorkStatistics, StoreError> {
-        decode(&self.client().await?.read_one(STATISTICS_SQL, &[]).await?)
+        let statuses: Vec<&str> = HealthStatus::ALL.iter().map(HealthStatus::as_str).collect();
+        decode(&self.client().await?.read_one(STATISTICS_SQL, &[&statuses]).await?)
     }
 
     /// Replaces the results of single executions with their sums.

@@ -1,9 +1,11 @@
 //! Reads what the health of deployments is derived from.
 
-use conclave_model::DeploymentSummary;
+use conclave_model::{DeploymentSummary, VisibilityLevel};
+use tokio_postgres::Row;
 
 use super::{ListQuery, Resource, classify_query_error, conditions};
-use crate::{JsonText, Store, StoreError};
+use crate::connection::decode;
+use crate::{HealthRecord, JsonText, Store, StoreError, TenantScope, Visibility};
 
 /// Built-in workflows that leave the states of instances unchanged.
 const CHECKS: &str =
@@ -11,13 +13,37 @@ const CHECKS: &str =
 /// The trigger `service_states` maintains this property.
 const SERVICE_STATE: &str = "system_properties ->> 'service_state'";
 
+/// The state of a deployment that its assessment needs. A trigger must mark the deployment when any of it changes.
+#[derive(Debug)]
+pub struct HealthFacts {
+    pub row_id: i64,
+    pub summary: DeploymentSummary,
+    pub visibility: VisibilityLevel,
+    /// The row IDs of the components that exist.
+    pub components: Vec<i64>,
+    /// The health that the leader has last recorded.
+    pub record: Option<HealthRecord>,
+}
+
+fn decode_facts(row: &Row) -> Result<HealthFacts, StoreError> {
+    let record: Option<JsonText> = row.get("record");
+    Ok(HealthFacts {
+        row_id: row.get("row_id"),
+        summary: decode(row)?,
+        visibility: Visibility::from_stored(row.get("visibility")).level(),
+        components: row.get("components"),
+        record: record.map(|record| record.decode()).transpose()?,
+    })
+}
+
 impl Store {
-    /// Returns a [`DeploymentSummary`] of every deployment that matches the query's conditions.
+    /// Returns the facts of those of the deployments that exist in the scope.
     ///
     /// # Errors
-    /// [`StoreError::BadQuery`] if the query uses an unsupported field.
-    pub async fn deployment_summaries(&self, query: &ListQuery) -> Result<Vec<DeploymentSummary>, StoreError> {
-        let conditions = conditions(Resource::DEPLOYMENTS, query)?;
+    /// Fails if the database cannot be read.
+    pub async fn health_facts(&self, scope: &TenantScope, row_ids: &[i64]) -> Result<Vec<HealthFacts>, StoreError> {
+        let mut conditions = conditions(Resource::DEPLOYMENTS, &ListQuery::all(scope.clone()))?;
+        let row_ids = conditions.bind(row_ids.to_vec());
         let newest = |condition: &str| {
             format!(
                 "(SELECT e.id FROM executions e
@@ -34,7 +60,8 @@ impl Store {
         ));
         let sql = format!(
             "SELECT json_build_object('id', d.id, 'tenant_name', d.tenant_name, 'display_name', d.display_name,
-                'blueprint_id', chosen.blueprint_id, 'site_name', d.site_name, 'labels', d.labels,
+                'blueprint_id', (SELECT id FROM blueprints WHERE row_id = d.blueprint_row_id),
+                'site_name', d.site_name, 'labels', d.labels,
                 'created_at', api_time(d.created_at),
                 'instances', (SELECT json_build_object('total', count(*),
                         'started', count(*) FILTER (WHERE state = 'started'),
@@ -45,17 +72,25 @@ impl Store {
                             AND is_unavailable(system_properties)),
                         'drifted', count(*) FILTER (WHERE state = 'started' AND has_drifted(system_properties)))
                     FROM node_instances WHERE deployment_row_id = d.row_id),
-                'components', ARRAY(SELECT DISTINCT target_id FROM inter_deployment_dependencies
-                    WHERE source_row_id = d.row_id AND dependency_creator LIKE 'component.%'
-                        AND target_id IS NOT NULL AND external_target IS NULL),
+                'components', component.ids,
                 'nonresponsive_hosts',
                     ARRAY(SELECT h.id FROM nonresponsive_hosts h WHERE h.deployment_row_id = d.row_id ORDER BY 1),
                 'policy_hold', (SELECT min(format('policy %s is held: %s', r.policy, r.record ->> 'reason'))
                     FROM health.heal_records r WHERE r.deployment_row_id = d.row_id AND r.record ->> 'state' = 'held'),
                 'execution', (SELECT object FROM api_executions WHERE id_uuid = coalesce({running}, {queued}, {ended})),
-                'last_change', (SELECT object FROM api_executions WHERE id_uuid = {last_change}))
-            FROM (SELECT tenant_name, id, blueprint_id FROM api_deployments{}) chosen
-            JOIN deployments d USING (tenant_name, id)",
+                'last_change', (SELECT object FROM api_executions WHERE id_uuid = {last_change})),
+                d.row_id, d.visibility,
+                ARRAY(SELECT c.row_id FROM unnest(component.ids) wanted (id), LATERAL (SELECT row_id FROM deployments
+                    WHERE tenant_name = d.tenant_name AND id = wanted.id OFFSET 0) c ORDER BY wanted.id) AS components,
+                (SELECT to_json(r) FROM health.deployments r WHERE r.tenant_name = d.tenant_name AND r.id = d.id)
+                    AS record
+            FROM unnest(${row_ids}::bigint[]) wanted (row_id),
+                LATERAL (SELECT * FROM deployments WHERE row_id = wanted.row_id OFFSET 0) d,
+                LATERAL (SELECT d.tenant_name, d.visibility,
+                    (SELECT username FROM users WHERE id = d.created_by) AS created_by) api_deployments,
+                LATERAL (SELECT ARRAY(SELECT DISTINCT target_id FROM inter_deployment_dependencies
+                    WHERE source_row_id = d.row_id AND dependency_creator LIKE 'component.%'
+                        AND target_id IS NOT NULL AND external_target IS NULL) AS ids OFFSET 0) component{}",
             conditions.where_clause()
         );
         let rows = self
@@ -64,8 +99,7 @@ impl Store {
             .query(&sql, &conditions.parameters())
             .await
             .map_err(classify_query_error)?;
-        let decode = move || rows.iter().map(|row| row.get::<_, JsonText>(0).decode()).collect();
-        conclave_runtime::compute(decode)
+        conclave_runtime::compute(move || rows.iter().map(decode_facts).collect())
             .await
             .map_err(|error| StoreError::Unavailable(error.to_string()))?
     }

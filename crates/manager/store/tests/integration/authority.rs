@@ -9,7 +9,7 @@ use conclave_testkit_store::{TestDatabase, proofs};
 /// The crates that serve users' requests.
 const REQUEST_CRATES: [&str; 4] = ["console", "fileserver", "rest", "services"];
 /// The writes that a request causes without a proof. None of them changes an object that a user owns.
-const WRITES_WITHOUT_PROOF: [&str; 13] = [
+const WRITES_WITHOUT_PROOF: [&str; 15] = [
     // An agent or a worker reports about itself and its own tasks, after it has authenticated.
     "agent_update",
     "leases_renew",
@@ -24,6 +24,9 @@ const WRITES_WITHOUT_PROOF: [&str; 13] = [
     "idempotency_key_complete",
     "idempotency_keys_expire",
     "identity_renew",
+    // The assessment of health stores only what it derives from other rows.
+    "execution_results_merge",
+    "health_store",
     // Reading the mode completes an activation that an administrator has requested.
     "maintenance",
 ];

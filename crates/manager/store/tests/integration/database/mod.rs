@@ -12,6 +12,8 @@ mod policies;
 mod retention;
 mod safeguards;
 mod schema;
+mod stale_health;
+mod steps;
 mod tables;
 mod tokens;
 

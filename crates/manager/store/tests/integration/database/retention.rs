@@ -69,7 +69,14 @@ async fn old_executions_are_deleted_except_those_that_health_and_resuming_need()
         ('kept: young', 'check_status', 'terminated', 1, 20),
         ('kept: newest', 'check_status', 'terminated', 1, 10)";
     insert_executions(&client, rows).await;
-    let summary = async || format!("{:?}", store.deployment_summaries(&tenant_query()).await.unwrap());
+    let deployment = client.query_one("SELECT max(row_id) FROM deployments", &[]).await;
+    let row_ids: [i64; 1] = [deployment.unwrap().get(0)];
+    let summary = async || {
+        format!(
+            "{:?}",
+            store.health_facts(&tenant_query().scope, &row_ids).await.unwrap()
+        )
+    };
     let before = summary().await;
 
     client
