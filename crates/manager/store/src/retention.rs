@@ -123,6 +123,8 @@ impl ExpiringRows {
 pub struct ExpiryCursor {
     created_at: Timestamp,
     id: Uuid,
+    /// Whether the batch before this position has deleted anything.
+    pub has_deleted: bool,
 }
 
 impl Default for ExpiryCursor {
@@ -130,6 +132,7 @@ impl Default for ExpiryCursor {
         Self {
             created_at: Timestamp::UNIX_EPOCH,
             id: Uuid::nil(),
+            has_deleted: false,
         }
     }
 }
@@ -176,7 +179,7 @@ impl Store {
         );
         let examined = transaction.read(&next, &[&days, &from.created_at, &from.id]).await?;
         let Some(last) = examined.last() else { return Ok(None) };
-        let end = from_row! { last => ExpiryCursor, created_at, id };
+        let end = from_row! { last => ExpiryCursor, created_at, id, has_deleted: false };
         let examined: Vec<Uuid> = examined.iter().map(|row| row.get("id")).collect();
         // The locks keep these executions from being resumed. A group's failed members go last, so that it keeps its
         // status.
@@ -205,11 +208,13 @@ impl Store {
                 .await?;
         }
         transaction.commit().await?;
-        Ok(Some(match batch.last() {
+        let mut next = match batch.last() {
             _ if has_more_events => from,
-            Some(last) if !is_complete => from_row! { last => ExpiryCursor, created_at, id },
+            Some(last) if !is_complete => from_row! { last => ExpiryCursor, created_at, id, has_deleted: false },
             _ => end,
-        }))
+        };
+        next.has_deleted = !batch.is_empty();
+        Ok(Some(next))
     }
 
     /// Merges one batch of the rows of `health.execution_counts`. Returns whether more may remain.
@@ -221,11 +226,12 @@ impl Store {
         let sql = format!(
             "WITH removed AS (DELETE FROM health.execution_counts WHERE ctid = ANY(ARRAY(
                     SELECT ctid FROM health.execution_counts
-                    WHERE ({KEY}) IN (SELECT {KEY} FROM health.execution_counts GROUP BY {KEY} HAVING count(*) > 1)
-                    ORDER BY {KEY} LIMIT {ROWS_PER_BATCH} FOR UPDATE SKIP LOCKED)) RETURNING *),
+                    WHERE deployment_row_id = ANY(ARRAY(SELECT deployment_row_id FROM health.execution_counts
+                        WHERE NOT is_merged ORDER BY 1 LIMIT {ROWS_PER_BATCH}))
+                    ORDER BY is_merged, {KEY} LIMIT 2 * {ROWS_PER_BATCH} FOR UPDATE SKIP LOCKED)) RETURNING *),
                 merged AS (INSERT INTO health.execution_counts
-                    SELECT {KEY}, sum(count) FROM removed GROUP BY {KEY} HAVING sum(count) <> 0)
-            SELECT count(*) = {ROWS_PER_BATCH} FROM removed"
+                    SELECT {KEY}, sum(count), true FROM removed GROUP BY {KEY} HAVING sum(count) <> 0)
+            SELECT count(*) >= {ROWS_PER_BATCH} FROM removed WHERE NOT is_merged"
         );
         Ok(self.writer(&Bookkeeping).await?.write_one(&sql, &[]).await?.get(0))
     }

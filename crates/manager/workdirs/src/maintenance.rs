@@ -15,6 +15,7 @@ use conclave_trees::Purpose;
 
 use crate::checkout::Extent;
 use crate::jobs::{MIN_PAUSE, file_store_changed, is_tenant_error, maintenance_job};
+use crate::owner_cache::OwnerCache;
 use crate::state_dir::StateDir;
 use crate::storage::{DeploymentKey, database_error};
 use crate::{Workdirs, quarantine};
@@ -42,6 +43,7 @@ struct Inventory {
 /// Runs a pass at the start and after changes of the file store, which include the deletion of a deployment.
 struct Cleanup {
     workdirs: Workdirs,
+    owners: OwnerCache,
     /// The version of the file store at the start of the last pass.
     seen: u64,
     /// The number of directories in the last pass, or `None` if they could not be listed.
@@ -53,7 +55,7 @@ impl Work for Cleanup {
         let workdirs = &self.workdirs;
         self.seen = workdirs.shared.files.watch_status().borrow().seen;
         self.directories = None;
-        let Some(inventory) = workdirs.inventory().await? else {
+        let Some(inventory) = workdirs.inventory(&mut self.owners).await? else {
             return Ok(Round::NotDue);
         };
         self.directories = Some(u32::try_from(inventory.deployments.len()).unwrap_or(u32::MAX));
@@ -79,6 +81,7 @@ impl Workdirs {
         let job = maintenance_job("directory cleanup").every(IDLE_TIMEOUT).quiet();
         let cleanup = Cleanup {
             workdirs: self.clone(),
+            owners: OwnerCache::default(),
             seen: 0,
             directories: None,
         };
@@ -87,7 +90,7 @@ impl Workdirs {
 
     /// Reads the database after the disk, so that every directory of an existing deployment is found there. Returns
     /// `None` unless the database is current.
-    async fn inventory(&self) -> Result<Option<Inventory>, FileSyncError> {
+    async fn inventory(&self, owners: &mut OwnerCache) -> Result<Option<Inventory>, FileSyncError> {
         let store = &self.shared.store;
         if store.is_distrusted() {
             return Ok(None);
@@ -97,7 +100,16 @@ impl Workdirs {
             run_blocking(move || list(&directories).map_err(FileSyncError::system("list", directories.root()))).await?;
         if !inventory.deployments.is_empty() || !inventory.blueprints.is_empty() {
             self.shared.files.catch_up().await?;
-            let recorded = store.file_owners_list().await;
+            let copies = inventory
+                .deployments
+                .iter()
+                .filter(|local| local.number.is_some() || !local.name.is_system());
+            let numbers: Option<HashSet<i64>> = copies.map(|local| local.number).collect();
+            let recorded = match numbers {
+                Some(numbers) => owners.owners(store, numbers).await,
+                // The directories of early releases have only a name, which may be shortened.
+                None => store.file_owners_list().await,
+            };
             inventory.recorded = recorded.map_err(database_error)?;
             if !store.proves_current().await.map_err(database_error)? {
                 return Ok(None);

@@ -6,6 +6,7 @@ mod heads;
 mod history;
 mod leases;
 mod objects;
+mod owners;
 
 pub use heads::{DirectoryCommit, DirectoryHead, DirectoryMirror};
 pub use history::{HistoryConditions, ReplacedVersion};

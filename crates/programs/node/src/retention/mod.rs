@@ -28,6 +28,10 @@ struct Retainer {
     periods: Retention,
     data_dir: PathBuf,
     store: Store,
+    /// The position after the newest execution that a pass has examined.
+    frontier: ExpiryCursor,
+    /// The position from which the executions that earlier passes have kept are examined again.
+    revisited: ExpiryCursor,
 }
 
 /// Starts the task, which waits until `schema` is set.
@@ -38,6 +42,8 @@ pub(crate) fn start(settings: &LiveSettings, store: &Store, schema: &watch::Rece
         periods: config.retention.clone(),
         data_dir: config.data_dir.clone(),
         store: store.clone(),
+        frontier: ExpiryCursor::default(),
+        revisited: ExpiryCursor::default(),
     };
     tasks.spawn_job(job().needs(schema), retainer);
 }
@@ -48,10 +54,14 @@ fn job() -> Job {
 
 impl Work for Retainer {
     async fn round(&mut self) -> RoundResult {
+        let previous_days = self.periods.executions_days;
         self.periods = match &*self.agreed.borrow_and_update() {
             Some(config) => config.retention.clone(),
             None => paused(&self.periods),
         };
+        if self.periods.executions_days != previous_days {
+            self.frontier = ExpiryCursor::default();
+        }
         // A pass through a backlog can take hours, and must not continue with periods that no longer apply.
         let mut agreed = self.agreed.clone();
         tokio::select! {
@@ -79,7 +89,7 @@ fn paused(periods: &Retention) -> Retention {
 }
 
 impl Retainer {
-    async fn run_pass(&self) -> RoundResult {
+    async fn run_pass(&mut self) -> RoundResult {
         // A failure in one place must not keep the other from being cleaned up.
         let files = self.expire_files().await;
         let rows = self.expire_rows().await.context("delete old rows");
@@ -95,7 +105,7 @@ impl Retainer {
         tokio::task::spawn_blocking(move || files::expire(&data_dir, &periods, now)).await?
     }
 
-    async fn expire_rows(&self) -> Result<(), StoreError> {
+    async fn expire_rows(&mut self) -> Result<(), StoreError> {
         let store = &self.store;
         let periods = &self.periods;
         while paced(store.execution_counts_merge()).await? {}
@@ -103,11 +113,35 @@ impl Retainer {
         self.expire(ExpiringRows::AUDIT, periods.audit_days).await?;
         self.expire(ExpiringRows::LOG_BUNDLES, periods.diagnostics_days).await?;
         while paced(store.events_expire(periods.events_days)).await? > 0 {}
-        let mut cursor = (periods.executions_days > 0).then(ExpiryCursor::default);
-        while let Some(from) = cursor {
-            cursor = paced(store.executions_expire(periods.executions_days, from)).await?;
+        let days = periods.executions_days;
+        if days > 0 {
+            self.expire_new_executions(days).await?;
+            self.revisit_kept_executions(days).await?;
         }
-        self.expire(ExpiringRows::OF_EXECUTIONS, periods.executions_days).await
+        self.expire(ExpiringRows::OF_EXECUTIONS, days).await
+    }
+
+    /// Examines the executions that have become old enough since the last pass.
+    async fn expire_new_executions(&mut self, days: u16) -> Result<(), StoreError> {
+        while let Some(next) = paced(self.store.executions_expire(days, self.frontier)).await? {
+            self.frontier = next;
+        }
+        Ok(())
+    }
+
+    /// Examines kept executions again, until a batch has nothing to delete. Every deployment keeps some, so reading all
+    /// of them in each pass would cost more with each deployment.
+    async fn revisit_kept_executions(&mut self, days: u16) -> Result<(), StoreError> {
+        let mut has_restarted = false;
+        loop {
+            let next = paced(self.store.executions_expire(days, self.revisited)).await?;
+            self.revisited = next.unwrap_or_default();
+            match next {
+                Some(next) if next.has_deleted => {}
+                None if !has_restarted => has_restarted = true,
+                _ => return Ok(()),
+            }
+        }
     }
 
     /// Deletes the expired rows of these tables. With 0 days, it keeps all of them.
