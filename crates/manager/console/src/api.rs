@@ -122,7 +122,12 @@ impl Api {
 
     /// Returns one string field of the first thousand items of a list.
     pub(crate) async fn names(&self, path: &str, field: &str) -> Result<Vec<String>, ApiError> {
-        let query = [("_include", field), ("_sort", field), ("_size", "1000")];
+        let query = [
+            ("_include", field),
+            ("_sort", field),
+            ("_size", "1000"),
+            ("_count", "false"),
+        ];
         let items = self
             .list::<std::collections::BTreeMap<String, String>>(path, &query)
             .await?

@@ -147,6 +147,8 @@ pub struct AuditQuery {
     pub offset: i64,
     pub order_by: Option<String>,
     pub desc: bool,
+    /// With `false`, the total only tells whether the page is full, which is faster for a long log.
+    pub count: Option<bool>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -15,7 +15,7 @@ SELECT e.id::text AS id, e.tenant_name, e.workflow_id, e.status, e.created_at, e
         'finished_operations', e.finished_operations, 'allow_custom_parameters', e.allow_custom_parameters,
         'execution_group_id', e.execution_group_id, 'retry', CASE e.status WHEN 'started' THEN execution_retry(e.id) END) AS object,
     e.execution_group_id::text AS execution_group_id, e.id AS id_uuid, e.execution_group_id AS execution_group_id_uuid, e.ctid AS place,
-    e.status = 'started' AND execution_retry(e.id) IS NOT NULL AS is_retrying
+    e.status = 'started' AND execution_retry(e.id) IS NOT NULL AS is_retrying, e.deployment_row_id
 FROM executions e
 LEFT JOIN users u ON u.id = e.created_by
 LEFT JOIN deployments d ON d.row_id = e.deployment_row_id

@@ -8,7 +8,7 @@ use maud::html;
 use super::executions::target_name;
 use super::lists::ListPage;
 use crate::api::ApiError;
-use crate::formatting::{capitalize, pluralize, render_time};
+use crate::formatting::render_time;
 use crate::layout::{Page, Tab};
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
@@ -37,7 +37,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         Vec::new()
     };
     let main = html! {
-        div.head { div { h1 { "Audit log" } p.dim { (capitalize(&pluralize(list.total, "request"))) } } }
+        div.head { div { h1 { "Audit log" } p.dim { (list.describe_total("request")) } } }
         form.find method="get" {
             @for (name, caption) in FILTERS {
                 input name=(name) value=(visitor.param(name)) placeholder=(caption) aria-label=(caption);

@@ -221,6 +221,7 @@ async fn render_executions(visitor: &Visitor) -> Result<Markup, ApiError> {
         ("deployment_id", visitor.id.as_str()),
         ("_sort", "-created_at"),
         ("_size", "100"),
+        ("_count", "false"),
     ];
     Ok(executions::table(
         visitor,

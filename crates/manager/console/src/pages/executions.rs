@@ -9,7 +9,7 @@ use maud::{Markup, html};
 
 use super::lists::ListPage;
 use crate::api::{ApiError, total};
-use crate::formatting::{capitalize, format_duration, format_number, parse_local_time, pluralize, render_time};
+use crate::formatting::{format_duration, format_number, parse_local_time, pluralize, render_time};
 use crate::layout::{Page, Tab};
 use crate::status_icons::execution_status;
 use crate::visitor::Visitor;
@@ -60,7 +60,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         div.head {
             div {
                 h1 { "Executions" }
-                p.dim { (capitalize(&pluralize(list.total, "execution"))) @if !group.is_empty() { " in this group" } }
+                p.dim { (list.describe_total("execution")) @if !group.is_empty() { " in this group" } }
             }
         }
         @if let Some(oldest) = queue.items.first() { p #queue {

@@ -2,19 +2,31 @@
 
 use conclave_model::List;
 use maud::{Markup, html};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::api::{ApiError, total};
-use crate::formatting::format_number;
+use crate::formatting::{capitalize, format_number, pluralize};
 use crate::visitor::Visitor;
 
 /// Number of rows per page.
 const PAGE_SIZE: usize = 50;
+/// The lists that grow with the deployments or their history. Counting all their items would make a page ever slower.
+const LONG_LISTS: [&str; 5] = [
+    "/agents",
+    "/audit",
+    "/deployment-updates",
+    "/execution-schedules",
+    "/executions",
+];
+/// A long list is counted only up to this many items after the start of the page.
+const MAX_COUNTED: usize = 500;
 
 /// The page of a list that the URL selects.
 pub(super) struct ListPage<T> {
     pub(super) items: Vec<T>,
     pub(super) total: usize,
+    /// Whether the list has more items than `total`.
+    exceeds_total: bool,
     path: &'static str,
     offset: usize,
 }
@@ -25,8 +37,22 @@ pub(super) async fn fetch_page<R: DeserializeOwned>(
     path: &str,
     query: &[(&str, &str)],
 ) -> Result<R, ApiError> {
-    let size = PAGE_SIZE.to_string();
-    let offset = visitor.param("from").parse().unwrap_or(0_u32).to_string();
+    fetch_range(visitor, path, query, requested_offset(visitor), PAGE_SIZE).await
+}
+
+fn requested_offset(visitor: &Visitor) -> usize {
+    visitor.param("from").parse().unwrap_or(0_u32) as usize
+}
+
+async fn fetch_range<R: DeserializeOwned>(
+    visitor: &Visitor,
+    path: &str,
+    query: &[(&str, &str)],
+    offset: usize,
+    size: usize,
+) -> Result<R, ApiError> {
+    let size = size.to_string();
+    let offset = offset.to_string();
     let paging: &[_] = match path {
         "/audit" => &[("size", &*size), ("offset", &offset)],
         _ => &[
@@ -41,12 +67,37 @@ pub(super) async fn fetch_page<R: DeserializeOwned>(
 impl<T: DeserializeOwned> ListPage<T> {
     /// Loads a list that has the same path in the API and in the console.
     pub(super) async fn load(visitor: &Visitor, path: &'static str, query: &[(&str, &str)]) -> Result<Self, ApiError> {
+        if LONG_LISTS.contains(&path) {
+            let count_option = if path == "/audit" { "count" } else { "_count" };
+            let uncounted = [query, &[(count_option, "false")]].concat();
+            let limit = requested_offset(visitor) + MAX_COUNTED;
+            let beyond: List<IgnoredAny> = fetch_range(visitor, path, &uncounted, limit, 1).await?;
+            if !beyond.items.is_empty() {
+                let page = Self::new(path, fetch_page(visitor, path, &uncounted).await?);
+                return Ok(Self {
+                    total: limit,
+                    exceeds_total: true,
+                    ..page
+                });
+            }
+        }
         Ok(Self::new(path, fetch_page(visitor, path, query).await?))
+    }
+
+    /// Returns the size of the list, such as "3 executions" or "More than 500 executions".
+    pub(super) fn describe_total(&self, singular: &str) -> String {
+        let count = pluralize(self.total, singular);
+        if self.exceeds_total {
+            format!("More than {count}")
+        } else {
+            capitalize(&count)
+        }
     }
 
     pub(super) fn new(path: &'static str, list: List<T>) -> Self {
         Self {
             total: total(&list),
+            exceeds_total: false,
             offset: list.metadata.pagination.offset as usize,
             items: list.items,
             path,
@@ -93,7 +144,11 @@ impl<T: DeserializeOwned> ListPage<T> {
         html! {
             @if self.total > self.items.len() {
                 div.pages {
-                    span.dim { (format_number(first)) " to " (format_number(last)) " of " (format_number(self.total)) }
+                    span.dim {
+                        (format_number(first)) " to " (format_number(last)) " of "
+                        @if self.exceeds_total { "more than " }
+                        (format_number(self.total))
+                    }
                     span.row {
                         @if self.offset > 0 { a.button href=(to(self.offset.saturating_sub(PAGE_SIZE))) { "Previous" } }
                         @if last < self.total { a.button href=(to(last)) { "Next" } }

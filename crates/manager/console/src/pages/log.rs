@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
-use conclave_model::Event;
+use conclave_model::{Event, List, Time};
 use futures::{StreamExt, stream};
 use maud::{Markup, html};
 
@@ -20,6 +20,40 @@ use crate::visitor::Visitor;
 const PAGE_SIZE: usize = 100;
 const DOWNLOAD_PAGE_SIZE: usize = 5000;
 
+/// Reads a page of a deployment's log from the executions that ended last, because no index has that log in order.
+/// Returns `None` if the history is short, or if earlier executions may have entries on the page.
+async fn page_of_recent_executions(
+    visitor: &Visitor,
+    deployment: &str,
+    paging: &[(&str, &str)],
+) -> Result<Option<List<Event>>, ApiError> {
+    const EXECUTIONS: usize = 2 * PAGE_SIZE + 1;
+    #[derive(serde::Deserialize)]
+    struct RecentExecution {
+        id: String,
+        ended_at: Option<Time>,
+    }
+    let size = EXECUTIONS.to_string();
+    let query = [
+        ("deployment_id", deployment),
+        ("_include_system_workflows", "true"),
+        ("_include", "id,ended_at"),
+        ("_sort", "-ended_at"),
+        ("_size", &size),
+        ("_count", "false"),
+    ];
+    let recent: Vec<RecentExecution> = visitor.api.list("/executions", &query).await?.items;
+    let Some(horizon) = recent.get(EXECUTIONS - 1).and_then(|oldest| oldest.ended_at) else {
+        return Ok(None);
+    };
+    let mut query = paging.to_vec();
+    query.extend(recent.iter().map(|execution| ("execution_id", execution.id.as_str())));
+    let list: List<Event> = visitor.api.list("/events", &query).await?;
+    let last_entry = list.items.get(PAGE_SIZE - 1);
+    let is_complete = last_entry.is_some_and(|entry| entry.reported_timestamp >= horizon);
+    Ok(is_complete.then_some(list))
+}
+
 /// Renders the latest log entries that match `filters`, with a search form. The log of one execution, instance or
 /// deployment has its newest entry last. The log of a tenant has it first, and names the deployments.
 pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Result<Markup, ApiError> {
@@ -33,6 +67,10 @@ pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Resu
     let range = parse_local_time(until, visitor.param("offset"))
         .map(|until| format!("reported_timestamp,,{until}"))
         .unwrap_or_default();
+    let whole_deployment = match filters {
+        [("deployment_id", id)] if search.is_empty() && range.is_empty() => Some(*id),
+        _ => None,
+    };
     let filters = [filters, &[("_search", search), ("_range", &range)]].concat();
     let paging = [
         ("_size", size.as_str()),
@@ -40,10 +78,14 @@ pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Resu
         ("_count", "false"),
         ("_sort", "-reported_timestamp"),
     ];
-    let list = visitor
-        .api
-        .list::<Event>("/events", &[&filters[..], &paging].concat())
-        .await?;
+    let recent = match whole_deployment {
+        Some(id) => page_of_recent_executions(visitor, id, &paging).await?,
+        None => None,
+    };
+    let list = match recent {
+        Some(list) => list,
+        None => visitor.api.list("/events", &[&filters[..], &paging].concat()).await?,
+    };
     let lines = &list.items;
     let hidden = total(&list).saturating_sub(later + list.items.len());
     Ok(html! {

@@ -66,6 +66,7 @@ async fn complete_page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let ended = [
         ("_size", MAX_CHART_EXECUTIONS),
         ("_sort", "-created_at"),
+        ("_count", "false"),
         ("_range", since.as_str()),
         ("_include", "status,created_at"),
     ];

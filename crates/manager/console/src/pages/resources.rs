@@ -26,7 +26,7 @@ use super::lists::ListPage;
 use crate::api::{ApiError, ApiRequest, atomically, encode, query_string};
 use crate::components::{alert, copy_button};
 use crate::form_data::FormData;
-use crate::formatting::{capitalize, pluralize, render_time};
+use crate::formatting::render_time;
 use crate::layout::{Page, Tab};
 use crate::live::page_response;
 use crate::permissions::Permissions;
@@ -367,7 +367,7 @@ impl<T: DeserializeOwned> ResourceType<T> {
             .collect();
         html! {
             div.head {
-                div { h1 { (title) } p.dim { (capitalize(&pluralize(list.total, self.singular))) } }
+                div { h1 { (title) } p.dim { (list.describe_total(self.singular)) } }
                 div.row {
                     @for spec in forms(false) { a.button href=(form_url(spec)) { (spec.label) } }
                     @if upload_permission(path).is_some_and(|permission| permissions.allows(permission)) {

@@ -39,6 +39,7 @@ async fn search_results(visitor: &Visitor) -> Result<Vec<(String, &'static str, 
             ("_search", term),
             ("_search_name", name),
             ("_size", "20"),
+            ("_count", "false"),
             ("_include", fields),
         ];
         for Named { id, display_name } in visitor.api.list(&format!("/{kind}s"), &query).await?.items {

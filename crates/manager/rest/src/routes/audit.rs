@@ -52,6 +52,7 @@ fn list_query(request: AuditQuery) -> Result<ListQuery> {
     Ok(ListQuery {
         size: Some(size).filter(|size| *size > 0),
         offset: request.offset,
+        is_counted: request.count != Some(false),
         sort: vec![(request.order_by.unwrap_or_else(|| "created_at".into()), request.desc)],
         range: vec![(
             "created_at".into(),

@@ -1,0 +1,1 @@
+CREATE INDEX CONCURRENTLY executions_ended ON executions (deployment_row_id, ended_at);
