@@ -3,15 +3,15 @@
 //!
 //! Prints a table to standard error and one JSON object to standard output. Times are in seconds.
 
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use clap::Parser;
+use conclave_chaos_tests::benchmark::{self, ClusterArguments, Silent};
 use conclave_chaos_tests::statistics::Sample;
-use conclave_localcluster::{ClusterSpec, FIRST_ADDRESS, LocalCluster, Progress, RestClient};
+use conclave_localcluster::{ClusterSpec, LocalCluster, RestClient};
 use serde_json::{Value, json};
 
 const NODES: u8 = 3;
@@ -29,15 +29,11 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// What is measured, and how often.
 #[derive(Parser)]
 struct Arguments {
-    /// The `conclave` program; the one beside this program by default.
-    #[arg(long)]
-    program: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterArguments,
     /// The folder of the example blueprint.
     #[arg(long)]
     example: PathBuf,
-    /// The loopback address of node1; the others' follow it.
-    #[arg(long, default_value_t = FIRST_ADDRESS)]
-    first_address: Ipv4Addr,
     /// How often a cluster is started.
     #[arg(long, default_value_t = 5)]
     starts: usize,
@@ -49,39 +45,13 @@ struct Arguments {
     failovers: usize,
 }
 
-struct Silent;
-
-impl Progress for Silent {
-    fn step(&self, _: &str) {}
-}
-
 #[tokio::main]
 async fn main() -> Result<()> {
-    conclave_net::install_crypto_provider();
-    let arguments = Arguments::parse();
-    let program = conclave_chaos_tests::benchmark_program(arguments.program.as_deref())?;
-    let root = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
-    allow_server_access(root.path())?;
-    let spec = ClusterSpec {
-        nodes: NODES,
-        dir: root.path().join("cluster"),
-        program,
-        config: serde_json::Map::new(),
-    };
-    let outcome = measure(&spec, &arguments).await;
-    // The cluster is also stopped after a failure, so that no process is left running.
-    if let Ok(cluster) = LocalCluster::load(&spec.dir) {
-        cluster.down(true, &Silent).await?;
-    }
-    println!("{}", outcome?);
-    Ok(())
-}
-
-/// Lets the system users of PostgreSQL and RabbitMQ traverse the directory.
-fn allow_server_access(path: &Path) -> Result<()> {
-    use std::os::unix::fs::PermissionsExt;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
-        .context("failed to make the directory accessible to the servers")
+    let arguments: Arguments = benchmark::init()?;
+    arguments
+        .cluster
+        .run(serde_json::Map::new(), async |spec| measure(spec, &arguments).await)
+        .await
 }
 
 async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
@@ -93,7 +63,7 @@ async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
             LocalCluster::load(&spec.dir)?.down(true, &Silent).await?;
         }
         let started = Instant::now();
-        let cluster = LocalCluster::up_at(spec, arguments.first_address, &Silent).await?;
+        let cluster = LocalCluster::up_at(spec, arguments.cluster.first_address, &Silent).await?;
         first_write(&cluster.client(1)?).await?;
         writes.add(started.elapsed());
         cluster.wait_healthy(1, HEALTHY_TIMEOUT).await?;

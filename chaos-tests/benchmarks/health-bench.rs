@@ -3,17 +3,15 @@
 //!
 //! Prints one JSON object on standard output.
 
-use std::net::Ipv4Addr;
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use clap::Parser;
+use conclave_chaos_tests::benchmark::{self, ClusterArguments};
 use conclave_chaos_tests::statistics::Sample;
 use conclave_chaos_tests::suspended_processes::FrozenProcesses;
-use conclave_chaos_tests::{Api, Quiet, database_only};
+use conclave_chaos_tests::{Api, database_only};
 use conclave_localcluster::{ClusterSpec, LocalCluster, RestClient};
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -31,12 +29,8 @@ const STATUS: &str = "/v1/cluster/status";
 
 #[derive(Parser)]
 struct Arguments {
-    /// The `conclave` program. The default is the one beside this program.
-    #[arg(long)]
-    program: Option<PathBuf>,
-    /// The loopback address of node1. The other nodes' addresses follow it.
-    #[arg(long, default_value_t = Ipv4Addr::new(127, 0, 0, 41))]
-    first_address: Ipv4Addr,
+    #[command(flatten)]
+    cluster: ClusterArguments,
     /// The duration of each measurement.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
@@ -44,38 +38,15 @@ struct Arguments {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    conclave_net::install_crypto_provider();
-    conclave_runtime::process::raise_open_file_limit()?;
-    let arguments = Arguments::parse();
-    anyhow::ensure!(
-        arguments.first_address.is_loopback(),
-        "--first-address must be a loopback address"
-    );
-    let root = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
-    // PostgreSQL's system user must be able to traverse the directory.
-    std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755))?;
-    let spec = ClusterSpec {
-        nodes: 3,
-        dir: root.path().join("cluster"),
-        program: conclave_chaos_tests::benchmark_program(arguments.program.as_deref())?,
-        config: database_only(),
-    };
-    // The cluster is stopped even if a request of the preparation fails, which panics.
-    let measuring = std::panic::AssertUnwindSafe(measure(&spec, &arguments));
-    let outcome = futures::FutureExt::catch_unwind(measuring).await;
-    if let Ok(cluster) = LocalCluster::load(&spec.dir) {
-        cluster.down(true, &Quiet).await?;
-    }
-    println!(
-        "{:#}",
-        outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?
-    );
-    Ok(())
+    let arguments: Arguments = benchmark::init()?;
+    arguments
+        .cluster
+        .run(database_only(), async |spec| measure(spec, &arguments).await)
+        .await
 }
 
 async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
-    let cluster = LocalCluster::up_at(spec, arguments.first_address, &Quiet).await?;
-    cluster.wait_healthy(1, TIMEOUT).await?;
+    let cluster = benchmark::start(spec, arguments.cluster.first_address).await?;
     let duration = Duration::from_secs(arguments.seconds);
     let polling = measure_polling(&cluster, duration).await?;
     cluster.wait_healthy(1, TIMEOUT).await?;

@@ -5,15 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use clap::Parser;
+use conclave_chaos_tests::benchmark::{self, ClusterArguments};
 use conclave_chaos_tests::statistics::Sample;
-use conclave_chaos_tests::{Api, DatabaseClient, Quiet, database_only};
+use conclave_chaos_tests::{Api, DatabaseClient, database_only};
 use conclave_localcluster::{ClusterSpec, LocalCluster};
 use serde_json::{Value, json};
 
@@ -34,12 +33,8 @@ const LISTS: [&str; 7] = [
 
 #[derive(Parser)]
 struct Arguments {
-    /// The `conclave` program. The default is the one beside this program.
-    #[arg(long)]
-    program: Option<PathBuf>,
-    /// The first of six loopback addresses.
-    #[arg(long, default_value_t = Ipv4Addr::new(127, 0, 0, 41))]
-    first_address: Ipv4Addr,
+    #[command(flatten)]
+    cluster: ClusterArguments,
     /// The past executions of the larger cluster.
     #[arg(long, default_value_t = 1_000_000)]
     executions: u32,
@@ -52,40 +47,19 @@ struct Arguments {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    conclave_net::install_crypto_provider();
-    let arguments = Arguments::parse();
-    ensure!(
-        arguments.first_address.is_loopback(),
-        "--first-address must be a loopback address"
-    );
+    let arguments: Arguments = benchmark::init()?;
     // /tmp may be in memory.
-    let root = tempfile::Builder::new()
-        .prefix("conclave-bench")
-        .tempdir_in("/var/tmp")?;
-    // PostgreSQL's system user must be able to traverse the directory.
-    std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755))?;
-    let program = conclave_chaos_tests::benchmark_program(arguments.program.as_deref())?;
-    let specs = ["small", "large"].map(|name| ClusterSpec {
-        nodes: 3,
-        dir: root.path().join(name),
-        program: program.clone(),
-        config: database_only(),
-    });
-    // The clusters are stopped even if a request fails, which panics.
-    let measuring = std::panic::AssertUnwindSafe(compare(&specs, &arguments));
-    let outcome = futures::FutureExt::catch_unwind(measuring).await;
-    for cluster in specs.iter().flat_map(|spec| LocalCluster::load(&spec.dir)) {
-        cluster.down(true, &Quiet).await?;
-    }
-    let results = outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-    println!("{results:#}");
-    Ok(())
+    let root = benchmark::directory_in("/var/tmp".as_ref())?;
+    let program = arguments.cluster.program.path()?;
+    let spec = |name| benchmark::three_nodes(root.path().join(name), program.clone(), database_only());
+    let specs = ["small", "large"].map(spec);
+    benchmark::report(&specs, compare(&specs, &arguments)).await
 }
 
 async fn compare(specs: &[ClusterSpec; 2], arguments: &Arguments) -> Result<Value> {
-    let second_address = Ipv4Addr::from_bits(arguments.first_address.to_bits() + 3);
+    let second_address = Ipv4Addr::from_bits(arguments.cluster.first_address.to_bits() + 3);
     let mut subjects = [
-        Subject::create(&specs[0], arguments.first_address, arguments.executions / 10).await?,
+        Subject::create(&specs[0], arguments.cluster.first_address, arguments.executions / 10).await?,
         Subject::create(&specs[1], second_address, arguments.executions).await?,
     ];
     for round in 0..WARM_UP_ROUNDS + arguments.rounds {
@@ -140,8 +114,7 @@ struct Subject {
 impl Subject {
     async fn create(spec: &ClusterSpec, first_address: Ipv4Addr, executions: u32) -> Result<Self> {
         eprintln!("creating a cluster with {executions} executions");
-        let cluster = LocalCluster::up_at(spec, first_address, &Quiet).await?;
-        cluster.wait_healthy(1, TIMEOUT).await?;
+        let cluster = benchmark::start(spec, first_address).await?;
         let api = Api(cluster.client(1)?);
         api.upload("app", "node_templates: {node: {type: cloudify.nodes.Root}}", &[])
             .await;

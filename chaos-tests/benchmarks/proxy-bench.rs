@@ -3,45 +3,30 @@
 //!
 //! Prints a table to standard error and one JSON object to standard output.
 
-use std::net::Ipv4Addr;
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
+use conclave_chaos_tests::benchmark::{self, ClusterArguments};
 use conclave_chaos_tests::ledger::DatabaseAccess;
 use conclave_chaos_tests::statistics::Sample;
-use conclave_localcluster::{ClusterSpec, LocalCluster, Progress};
+use conclave_localcluster::ClusterSpec;
 use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio_postgres::config::Host;
 
 const NODES: u8 = 3;
-const HEALTHY_TIMEOUT: Duration = Duration::from_secs(180);
 /// Number of rows in `pgbench_accounts`, in units of 100,000. At this scale, the data fits in the server's buffers.
 const SCALE: &str = "--scale=4";
 
 #[derive(Parser)]
 struct Arguments {
-    /// The `conclave` program; the one beside this program by default.
-    #[arg(long)]
-    program: Option<PathBuf>,
-    /// The loopback address of node1; the others' follow it.
-    #[arg(long, default_value_t = Ipv4Addr::new(127, 0, 0, 41))]
-    first_address: Ipv4Addr,
+    #[command(flatten)]
+    cluster: ClusterArguments,
     /// How often each is measured.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// For how many seconds each time.
     #[arg(long, default_value_t = 4)]
     seconds: u32,
-}
-
-struct Silent;
-
-impl Progress for Silent {
-    fn step(&self, _: &str) {}
 }
 
 /// A pgbench workload.
@@ -84,31 +69,15 @@ struct Measurements {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    conclave_net::install_crypto_provider();
-    let arguments = Arguments::parse();
-    let program = conclave_chaos_tests::benchmark_program(arguments.program.as_deref())?;
-    let root = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
-    // PostgreSQL's system user must be able to traverse the directory.
-    std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755))
-        .context("failed to make the directory accessible to the servers")?;
-    let spec = ClusterSpec {
-        nodes: NODES,
-        dir: root.path().join("cluster"),
-        program,
-        config: serde_json::Map::new(),
-    };
-    let outcome = measure(&spec, &arguments).await;
-    // The cluster is also stopped after a failure, so that no process is left running.
-    if let Ok(cluster) = LocalCluster::load(&spec.dir) {
-        cluster.down(true, &Silent).await?;
-    }
-    println!("{}", outcome?);
-    Ok(())
+    let arguments: Arguments = benchmark::init()?;
+    arguments
+        .cluster
+        .run(serde_json::Map::new(), async |spec| measure(spec, &arguments).await)
+        .await
 }
 
 async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
-    let cluster = LocalCluster::up_at(spec, arguments.first_address, &Silent).await?;
-    cluster.wait_healthy(1, HEALTHY_TIMEOUT).await?;
+    let cluster = benchmark::start(spec, arguments.cluster.first_address).await?;
     let status = cluster.client(1)?.get_status("/v1/cluster/status").await?;
     let primary = status["database"]["primary"].as_u64();
     let primary = u8::try_from(primary.context("the status names no primary")?)?;

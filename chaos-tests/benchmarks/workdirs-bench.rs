@@ -3,16 +3,15 @@
 //!
 //! Prints a table on standard error and one JSON object on standard output.
 
-use std::net::Ipv4Addr;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Parser;
+use conclave_chaos_tests::benchmark::{self, ClusterArguments};
 use conclave_chaos_tests::statistics::Sample;
 use conclave_chaos_tests::{Scripted, call, database_only, wait_for};
-use conclave_localcluster::{ClusterSpec, LocalCluster, Progress};
+use conclave_localcluster::{ClusterSpec, LocalCluster};
 use serde_json::{Value, json};
 
 /// The numbers of files in the working directories.
@@ -22,12 +21,8 @@ const MIB: f64 = (1 << 20) as f64;
 
 #[derive(Parser)]
 struct Arguments {
-    /// The `conclave` program. The default is the one beside this program.
-    #[arg(long)]
-    program: Option<PathBuf>,
-    /// The loopback address of node1. The other nodes' addresses follow it.
-    #[arg(long, default_value_t = Ipv4Addr::new(127, 0, 0, 41))]
-    first_address: Ipv4Addr,
+    #[command(flatten)]
+    cluster: ClusterArguments,
     /// The number of executions for each size.
     #[arg(long, default_value_t = 60)]
     rounds: usize,
@@ -36,40 +31,19 @@ struct Arguments {
     deployments: Vec<usize>,
 }
 
-struct Silent;
-
-impl Progress for Silent {
-    fn step(&self, _: &str) {}
-}
-
 #[tokio::main]
 async fn main() -> Result<()> {
-    conclave_net::install_crypto_provider();
-    let arguments = Arguments::parse();
-    let root = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
-    // PostgreSQL's system user must be able to traverse the directory.
-    std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755))?;
+    let arguments: Arguments = benchmark::init()?;
     let mut config = database_only();
     config.insert("operations".into(), json!({"workdir_cache": 256}));
-    let spec = ClusterSpec {
-        nodes: 3,
-        dir: root.path().join("cluster"),
-        program: conclave_chaos_tests::benchmark_program(arguments.program.as_deref())?,
-        config,
-    };
-    // The cluster is stopped even if a script fails, which panics.
-    let measuring = std::panic::AssertUnwindSafe(measure(&spec, &arguments));
-    let outcome = futures::FutureExt::catch_unwind(measuring).await;
-    if let Ok(cluster) = LocalCluster::load(&spec.dir) {
-        cluster.down(true, &Silent).await?;
-    }
-    println!("{}", outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
-    Ok(())
+    arguments
+        .cluster
+        .run(config, async |spec| measure(spec, &arguments).await)
+        .await
 }
 
 async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
-    let cluster = LocalCluster::up_at(spec, arguments.first_address, &Silent).await?;
-    cluster.wait_healthy(1, Duration::from_secs(180)).await?;
+    let cluster = benchmark::start(spec, arguments.cluster.first_address).await?;
     let idle = measure_idle(&cluster, &spec.dir.with_file_name("source"), &arguments.deployments).await?;
     let client = cluster.client(1)?;
     let mut deployments = Vec::new();

@@ -5,6 +5,7 @@
 mod addresses;
 pub mod agent_host;
 mod api;
+pub mod benchmark;
 mod cfy;
 pub mod clocks;
 mod cluster;
@@ -66,24 +67,6 @@ pub fn program() -> PathBuf {
         program.display()
     );
     program
-}
-
-/// Returns the executable that a benchmark measures: `requested`, or by default the `conclave` next to the benchmark's
-/// executable.
-///
-/// # Errors
-/// If the file does not exist.
-pub fn benchmark_program(requested: Option<&Path>) -> anyhow::Result<PathBuf> {
-    let program = match requested {
-        Some(path) => path.to_owned(),
-        None => std::env::current_exe()?.with_file_name("conclave"),
-    };
-    anyhow::ensure!(
-        program.exists(),
-        "{} does not exist: use deploy/bench",
-        program.display()
-    );
-    Ok(program)
 }
 
 /// Returns this package's directory in the checkout under test.

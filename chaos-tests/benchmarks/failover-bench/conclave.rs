@@ -3,18 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use conclave_chaos_tests::benchmark::{self, Silent};
 use conclave_chaos_tests::hosts::{FIRST_HOST, Hosts};
 use conclave_chaos_tests::ledger::DatabaseAccess;
-use conclave_localcluster::{ClusterSpec, LocalCluster, Progress, Signal};
+use conclave_localcluster::{LocalCluster, Signal};
 use tokio_postgres::Config;
 
 use crate::subject::{NODES, RecoveryMethod, Subject, WAIT_TIMEOUT, log_length, read_log_from};
-
-struct Silent;
-
-impl Progress for Silent {
-    fn step(&self, _: &str) {}
-}
 
 /// A cluster of complete managers, including the broker, the REST API and workflows.
 pub struct Conclave {
@@ -25,12 +20,7 @@ pub struct Conclave {
 impl Conclave {
     /// Starts the cluster and waits until it is healthy.
     pub async fn start(dir: &Path, program: PathBuf, hosts: &Hosts) -> Result<Self> {
-        let spec = ClusterSpec {
-            nodes: 3,
-            dir: dir.join("cluster"),
-            program,
-            config: serde_json::Map::new(),
-        };
+        let spec = benchmark::three_nodes(dir.join("cluster"), program, serde_json::Map::new());
         let outcome = async {
             let cluster = LocalCluster::up_in_namespaces(&spec, FIRST_HOST, &hosts.namespaces(), &Silent).await?;
             cluster.wait_healthy(1, WAIT_TIMEOUT).await?;

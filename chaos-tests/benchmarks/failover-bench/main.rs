@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Parser;
+use conclave_chaos_tests::benchmark::{self, ProgramArgument, save_result};
 use conclave_chaos_tests::hosts::Hosts;
-use serde_json::{Value, json};
 
 use crate::clients::Clients;
 use crate::conclave::Conclave;
@@ -28,9 +28,8 @@ use crate::trial::{Fault, Trials};
 /// What is measured, and how often.
 #[derive(Parser)]
 struct Arguments {
-    /// The `conclave` program; the one beside this program by default.
-    #[arg(long)]
-    program: Option<PathBuf>,
+    #[command(flatten)]
+    program: ProgramArgument,
     /// Who is measured.
     #[arg(long, value_delimiter = ',', default_value = "conclave,patroni")]
     subjects: Vec<SubjectKind>,
@@ -58,17 +57,15 @@ enum SubjectKind {
 }
 
 fn main() -> Result<()> {
-    conclave_net::install_crypto_provider();
-    let arguments = Arguments::parse();
-    let program = conclave_chaos_tests::benchmark_program(arguments.program.as_deref())?;
+    let arguments: Arguments = benchmark::init()?;
+    let program = arguments.program.path()?;
     let hosts = Hosts::new(3).context("this benchmark needs root, for its network namespaces")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()?;
     for kind in &arguments.subjects {
-        let dir = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
-        allow_server_access(dir.path())?;
+        let dir = benchmark::directory_in(&std::env::temp_dir())?;
         let outcome = runtime.block_on(async {
             match kind {
                 SubjectKind::Conclave => {
@@ -89,13 +86,6 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Lets the servers' system users traverse the directory.
-fn allow_server_access(path: &Path) -> Result<()> {
-    use std::os::unix::fs::PermissionsExt;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
-        .context("failed to make the directory accessible to the servers")
-}
-
 async fn run_all_faults<S: Subject>(mut subject: S, hosts: &Hosts, arguments: &Arguments, count: usize) -> Result<()> {
     eprintln!("\n{}\n", subject.name());
     let outcome = async {
@@ -109,7 +99,7 @@ async fn run_all_faults<S: Subject>(mut subject: S, hosts: &Hosts, arguments: &A
                 trials.add(trial);
                 // Results are saved after each trial, so that an aborted run keeps them.
                 if let Some(file) = &arguments.json {
-                    save_results(file, subject.name(), *fault, &trials)?;
+                    save_result(file, &[subject.name(), fault.key()], trials.json())?;
                 }
             }
             trials.print_summary(*fault);
@@ -119,16 +109,6 @@ async fn run_all_faults<S: Subject>(mut subject: S, hosts: &Hosts, arguments: &A
     .await;
     subject.stop().await?;
     outcome
-}
-
-/// Replaces the results for this subject and fault in the JSON file.
-fn save_results(file: &Path, subject: &str, fault: Fault, trials: &Trials) -> Result<()> {
-    let mut all: Value = match std::fs::read(file) {
-        Ok(text) => serde_json::from_slice(&text).with_context(|| format!("read {}", file.display()))?,
-        Err(_none_yet) => json!({}),
-    };
-    all[subject][fault.key()] = trials.json();
-    std::fs::write(file, serde_json::to_vec_pretty(&all)?).with_context(|| format!("write {}", file.display()))
 }
 
 /// Copies every `.log` file under `from` into `to`. Each copy is named after the file's original path.

@@ -5,10 +5,11 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use conclave_chaos_tests::benchmark::{self, Silent};
 use conclave_chaos_tests::poll_until;
 use conclave_consensus::identity_dir;
 use conclave_filesync::{Expected, FilePath, FilesClient, Modified};
-use conclave_localcluster::{ClusterSpec, LocalCluster, Progress};
+use conclave_localcluster::LocalCluster;
 use conclave_net::NodeIdentity;
 
 use crate::subject::{FILES_PORT, NODES, Subject, WAIT_TIMEOUT, WriteMethod};
@@ -18,12 +19,6 @@ const BENCH_DIR: &str = "global-resources/bench";
 /// The directory to which archives are uploaded through the file server.
 const SETS_DIR: &str = "deployments/default_tenant/bench/sets";
 const MODE: u32 = 0o644;
-
-struct Silent;
-
-impl Progress for Silent {
-    fn step(&self, _: &str) {}
-}
 
 /// A cluster of complete managers.
 pub struct Conclave {
@@ -37,15 +32,9 @@ impl Conclave {
     pub async fn start(dir: &Path, program: PathBuf, first_address: Ipv4Addr) -> Result<Self> {
         let output = std::process::Command::new(&program).arg("--version").output()?;
         let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        let spec = ClusterSpec {
-            nodes: 3,
-            dir: dir.join("cluster"),
-            program,
-            config: serde_json::Map::new(),
-        };
+        let spec = benchmark::three_nodes(dir.join("cluster"), program, serde_json::Map::new());
         let outcome = async {
-            let cluster = LocalCluster::up_at(&spec, first_address, &Silent).await?;
-            cluster.wait_healthy(1, WAIT_TIMEOUT).await?;
+            let cluster = benchmark::start(&spec, first_address).await?;
             let mut clients = Vec::new();
             for node in NODES {
                 let info = cluster.node(node);

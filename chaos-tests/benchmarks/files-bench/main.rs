@@ -13,13 +13,12 @@ mod subject;
 mod syncthing;
 mod visible;
 
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use conclave_localcluster::FIRST_ADDRESS;
-use serde_json::{Value, json};
+use conclave_chaos_tests::benchmark::{self, ClusterArguments, save_result};
+use serde_json::json;
 
 use crate::conclave::Conclave;
 use crate::content::StagingArea;
@@ -31,12 +30,8 @@ use crate::syncthing::{ChangeDetection, Syncthing};
 /// What is measured, and how often.
 #[derive(Parser)]
 struct Arguments {
-    /// The `conclave` program; the one beside this program by default.
-    #[arg(long)]
-    program: Option<PathBuf>,
-    /// The loopback address of the first node; the others' follow it.
-    #[arg(long, default_value_t = FIRST_ADDRESS)]
-    first_address: Ipv4Addr,
+    #[command(flatten)]
+    cluster: ClusterArguments,
     /// Who is measured.
     #[arg(
         long,
@@ -73,9 +68,8 @@ enum SubjectKind {
 }
 
 fn main() -> Result<()> {
-    conclave_net::install_crypto_provider();
-    let arguments = Arguments::parse();
-    let program = conclave_chaos_tests::benchmark_program(arguments.program.as_deref())?;
+    let arguments: Arguments = benchmark::init()?;
+    let program = arguments.cluster.program.path()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -88,9 +82,8 @@ fn main() -> Result<()> {
     results::print_header();
     for kind in &arguments.subjects {
         // The replicated trees and the staging directory share a file system, so that files can be renamed into a tree.
-        let dir = tempfile::Builder::new().prefix("conclave-bench").tempdir()?;
-        allow_server_access(dir.path())?;
-        let first_address = arguments.first_address;
+        let dir = benchmark::directory_in(&std::env::temp_dir())?;
+        let first_address = arguments.cluster.first_address;
         let start_syncthing = |detection| Syncthing::start(dir.path(), first_address, detection);
         let outcome = runtime.block_on(async {
             match kind {
@@ -115,13 +108,6 @@ fn main() -> Result<()> {
         outcome.with_context(|| format!("{kind:?}"))?;
     }
     Ok(())
-}
-
-/// Lets the system users of PostgreSQL and RabbitMQ traverse the directory.
-fn allow_server_access(path: &Path) -> Result<()> {
-    use std::os::unix::fs::PermissionsExt;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
-        .context("failed to make the directory accessible to the servers")
 }
 
 async fn run_all_scenarios<S: Subject>(
@@ -159,18 +145,4 @@ async fn run_all_scenarios<S: Subject>(
     .await;
     subject.stop().await?;
     outcome
-}
-
-/// Replaces the value at the given key path in the JSON file.
-fn save_result(file: &Path, keys: &[&str], value: Value) -> Result<()> {
-    let mut all: Value = match std::fs::read(file) {
-        Ok(text) => serde_json::from_slice(&text).with_context(|| format!("read {}", file.display()))?,
-        Err(_none_yet) => json!({}),
-    };
-    let mut slot = &mut all;
-    for key in keys {
-        slot = &mut slot[*key];
-    }
-    *slot = value;
-    std::fs::write(file, serde_json::to_vec_pretty(&all)?).with_context(|| format!("write {}", file.display()))
 }
