@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::FailureTimeout;
@@ -47,6 +48,8 @@ pub(crate) struct Tracker {
     job: Option<JobSettings>,
     max_age: Option<Duration>,
     state: Mutex<State>,
+    /// Ends the delay before a job's next round.
+    pub(crate) round_request: Notify,
 }
 
 #[derive(Debug)]
@@ -60,6 +63,8 @@ struct State {
     /// Whether the job waits for a condition, such as the leadership.
     is_suspended: bool,
     failures: Option<Failures>,
+    /// The callers that wait for a round to start and end. Dropping a sender releases its caller.
+    round_waiters: Vec<oneshot::Sender<()>>,
 }
 
 /// The rounds that have failed since the last success.
@@ -107,7 +112,23 @@ impl Tracker {
     pub(crate) fn set_suspended(&self, is_suspended: bool) {
         let mut state = self.state();
         state.is_suspended = is_suspended;
+        state.round_waiters.clear();
         state.last_success = Some(Instant::now());
+    }
+
+    /// Makes the next round due, and returns a receiver that is closed after that round.
+    fn request_round(&self) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        let mut state = self.state();
+        if !state.is_suspended {
+            state.round_waiters.push(sender);
+            self.round_request.notify_one();
+        }
+        receiver
+    }
+
+    pub(crate) fn take_round_waiters(&self) -> Vec<oneshot::Sender<()>> {
+        std::mem::take(&mut self.state().round_waiters)
     }
 
     /// Keeps a job that has failed for too long overdue, whatever time its next round is allowed.
@@ -171,12 +192,14 @@ impl Registry {
             poll_started: None,
             is_suspended: false,
             failures: None,
+            round_waiters: Vec::new(),
         };
         let tracker = Arc::new(Tracker {
             name,
             job,
             max_age: job.map(|job| job.max_age * crate::timeout_scale()),
             state: Mutex::new(state),
+            round_request: Notify::new(),
         });
         self.trackers().push(Arc::clone(&tracker));
         tracker
@@ -185,6 +208,14 @@ impl Registry {
     /// Removes the tasks that have ended. A task holds a reference to its tracker for as long as it runs.
     pub(crate) fn remove_ended(&self) {
         self.trackers().retain(|tracker| Arc::strong_count(tracker) > 1);
+    }
+
+    pub(crate) fn request_round(&self, name: &str) -> Option<oneshot::Receiver<()>> {
+        let trackers = self.trackers();
+        let tracker = trackers
+            .iter()
+            .find(|tracker| tracker.job.is_some() && tracker.name == name);
+        tracker.map(|tracker| tracker.request_round())
     }
 
     pub(crate) fn jobs(&self) -> Vec<JobSettings> {

@@ -177,6 +177,14 @@ impl Tasks {
         self.inner.registry.jobs()
     }
 
+    /// Runs a job's next round without its delay, and waits for the end of that round. Returns at once if the job is
+    /// suspended or does not exist. Tests use this to measure jobs with long intervals.
+    pub async fn run_job_now(&self, name: &str) {
+        if let Some(round) = self.inner.registry.request_round(name) {
+            let _closed = round.await;
+        }
+    }
+
     /// Spawns a permanent task that has nothing to do until an event arrives, such as a listener. It is overdue only
     /// while it blocks its thread, so a probe must use what it serves.
     pub fn spawn_event_loop<F>(&self, name: &'static str, work: F)

@@ -7,7 +7,6 @@ use anyhow::{Context, Result};
 use conclave_config::NodeConfig;
 use conclave_consensus::{Consensus, identity_dir, is_failover_paused};
 use conclave_net::NodeIdentity;
-use conclave_runtime::job::JobSettings;
 use conclave_runtime::{FailureTimeout, RuntimeKind, Shutdown, StopReport, Tasks};
 use futures::FutureExt;
 use futures::future::{join_all, select_all};
@@ -71,7 +70,7 @@ pub fn run(config: NodeConfig, config_file: &Path, program: &Path) -> Result<Exi
 }
 
 /// Runs a node inside the calling process until `stop` is requested, and blocks the calling thread. The API tests use
-/// this. `on_start` receives the node's background jobs once all components have started.
+/// this. `on_start` receives the node's task sets once all components have started.
 ///
 /// # Errors
 /// The same as [`run`].
@@ -79,7 +78,7 @@ pub fn run_embedded(
     config: NodeConfig,
     program: &Path,
     stop: &Shutdown,
-    on_start: &mut dyn FnMut(Vec<JobSettings>),
+    on_start: &mut dyn FnMut(Vec<Tasks>),
 ) -> Result<ExitReason> {
     let control_plane = RuntimeKind::ControlPlane.build_runtime()?;
     let services = RuntimeKind::Services.build_runtime()?;
@@ -102,7 +101,7 @@ async fn run_until(
     program: &Path,
     services_runtime: &Handle,
     mut next_request: impl AsyncFnMut() -> Request,
-    on_start: &mut dyn FnMut(Vec<JobSettings>),
+    on_start: &mut dyn FnMut(Vec<Tasks>),
 ) -> Result<ExitReason> {
     conclave_net::install_crypto_provider();
     let preflight = Preflight::check(&config, config_file)?;
@@ -150,7 +149,7 @@ async fn run_until(
         }
         Err(error) => return Err(error),
     };
-    on_start(groups.all().into_iter().flat_map(Tasks::jobs).collect());
+    on_start(groups.all().into_iter().cloned().collect());
     let cause = tokio::select! {
         cause = wait_for_stop_cause(&node, &groups, config_file, &mut next_request) => cause,
         reason = wait_until_outdated(&node.consensus, config.max_cluster_version()) => {

@@ -1,10 +1,12 @@
 //! The rules that hold for every background job of a node.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use conclave_chaos_tests::{Scripted, TestCluster, database_only, program};
+use conclave_config::NodeConfig;
 use conclave_runtime::job::{Job, JobSettings, Round, RoundResult, Work};
 use conclave_runtime::{ShutdownTrigger, Tasks};
 use serde_json::{Value, json};
@@ -40,10 +42,8 @@ impl Work for Behaviour {
     }
 }
 
-/// Starts a node with every optional feature in this process, and returns the jobs that it registers.
-#[tokio::main]
-async fn registered_jobs() -> Vec<JobSettings> {
-    let test = TestCluster::minimal(1).await;
+/// Stops the first node, and returns a configuration for it with every optional feature.
+pub(super) async fn stop_and_enable_all_jobs(test: &TestCluster, backup_target: &Path) -> NodeConfig {
     test.stop(1).await;
     let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem \
         -subj /CN=example.org -addext subjectAltName=DNS:example.org";
@@ -51,19 +51,26 @@ async fn registered_jobs() -> Vec<JobSettings> {
     openssl.args(request.split(' ')).current_dir(test.dir());
     let created = openssl.output().unwrap();
     assert!(created.status.success(), "{created:?}");
-    let target = tempfile::tempdir().unwrap();
     let tls = json!({"certificate_file": test.dir().join("cert.pem"), "key_file": test.dir().join("key.pem")});
-    let backup = json!({"target": target.path()});
+    let backup = json!({"target": backup_target});
     let drills = json!({"schedule": "0 3 1 1 *"});
     test.configure(1, &format!("tls: {tls}\nbackup: {backup}\ndrills: {drills}\n"));
     let mut config = conclave_config::load(&test.cluster.layout().node(1).config_file()).unwrap();
     config.testing.database_only = false;
+    config
+}
 
+/// Starts a node with every optional feature in this process, and returns the jobs that it registers.
+#[tokio::main]
+async fn registered_jobs() -> Vec<JobSettings> {
+    let test = TestCluster::minimal(1).await;
+    let target = tempfile::tempdir().unwrap();
+    let config = stop_and_enable_all_jobs(&test, target.path()).await;
     let run_node = move || {
         let stop = ShutdownTrigger::new();
         let mut jobs = Vec::new();
-        let mut on_start = |registered| {
-            jobs = registered;
+        let mut on_start = |sets: Vec<Tasks>| {
+            jobs = sets.iter().flat_map(Tasks::jobs).collect();
             stop.fire();
         };
         conclave_node::run_embedded(config, &program(), &stop.signal(), &mut on_start).unwrap();

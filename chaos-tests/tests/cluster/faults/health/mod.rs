@@ -7,6 +7,7 @@ mod hung_disk;
 pub(super) mod jobs;
 mod matrix;
 mod overload;
+mod sizes;
 
 use std::time::Duration;
 

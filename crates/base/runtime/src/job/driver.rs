@@ -89,7 +89,8 @@ impl Driver {
         let starting = async {
             until_all_hold(&mut self.job.prerequisites).await;
             if !self.job.settings.first_delay.is_zero() {
-                sleep(self.job.settings.first_delay).await;
+                let requested = self.tracker.round_request.notified();
+                let _requested_or_due = tokio::time::timeout(self.job.settings.first_delay, requested).await;
             }
         };
         progress::idle(self.shutdown.run_until(starting)).await;
@@ -132,6 +133,7 @@ impl Driver {
             return Err(Interruption::Suspended);
         }
         self.tracker.record_round_start();
+        let _waiters = self.tracker.take_round_waiters();
         let settings = self.job.settings;
         let mut round = self.work.round();
         if let Some(allowance) = settings.round_allowance {
@@ -212,6 +214,7 @@ impl Driver {
             () = self.shutdown.requested() => Err(Interruption::Stopped),
             () = until_one_fails(&mut self.job.conditions) => Err(Interruption::Suspended),
             () = due => Ok(()),
+            () = self.tracker.round_request.notified() => Ok(()),
         }
     }
 }
