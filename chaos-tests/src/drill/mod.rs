@@ -29,7 +29,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Size of each node's disk. It holds the WAL retained for standbys, the database, and the 512 MiB of free space that a
 /// node needs to store metrics.
 pub const DISK_MEBIBYTES: u32 = 2048;
-/// Number of WAL segments that exceeds what PostgreSQL keeps for recycling, so that the primary needs disk space.
+/// Number of WAL segments that makes the primary need disk space.
 const WAL_SEGMENTS_TO_FILL_PRIMARY: u32 = 80;
 /// Number of WAL segments that makes a standby need disk space without filling the primary's disk.
 const WAL_SEGMENTS_TO_FILL_STANDBY: u32 = 20;

@@ -27,7 +27,7 @@ pub(crate) use trigger::failover_trigger;
 
 /// Time without a response from a driver after which its node counts as lost. It is measured from the start of the
 /// first unanswered request. That request is a long poll, so a healthy driver may use part of this time.
-const UNRESPONSIVE_TIMEOUT_MS: u64 = 800;
+pub(crate) const UNRESPONSIVE_TIMEOUT_MS: u64 = 800;
 /// How long the server of a reachable primary may be down before a failover starts. With zero, the gap between the
 /// start of a process and its first connection would trigger a failover.
 const SERVER_DOWN_TIMEOUT_MS: u64 = 300;
@@ -135,9 +135,10 @@ pub enum DriverCommand {
     /// Accept no WAL and serve no clients from any earlier epoch.
     #[serde(rename = "Pledge")]
     PromiseEpoch { epoch: u64 },
+    /// On the primary, start a new WAL segment and wait for the standbys. This command is not an epoch promise.
+    SwitchWal { epoch: u64 },
     /// Let this node's own database users finish their in-flight work and start nothing new, until a configuration with
-    /// this epoch or a later one is committed. The node also learns this from the replicated change, one heartbeat
-    /// later. This command is not an epoch promise.
+    /// this epoch or a later one is committed. This command is not an epoch promise.
     Hold { epoch: u64 },
     /// On the primary, let clients finish and accept no new ones, but keep streaming WAL to the standbys.
     Drain { epoch: u64 },

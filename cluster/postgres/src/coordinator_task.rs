@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_cluster_state::database::DatabaseState;
 use conclave_cluster_state::{ClusterState, Command, NodeId};
 use conclave_consensus::{Consensus, ConsensusError, Leadership, avoided_nodes, is_failover_paused};
 use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
@@ -19,9 +20,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use crate::coordinator::{Action, CoordinatorView, FailoverPolicy, Observation, decide, failover_trigger};
+use crate::coordinator::{
+    Action, CoordinatorView, DriverCommand, FailoverPolicy, Observation, UNRESPONSIVE_TIMEOUT_MS, decide,
+    failover_trigger,
+};
 use crate::service::DriverClients;
-use crate::tracking::{NodeTracker, ObserveError};
+use crate::tracking::{NodeTracker, ObserveError, predecessor_timeout};
 
 /// How long a driver keeps a long poll open if nothing changes.
 const LONG_POLL_WAIT: Duration = Duration::from_millis(250);
@@ -36,6 +40,8 @@ const MIN_UNREACHABLE_TIME: FailureTimeout = FailureTimeout::from_millis(1500);
 /// Maximum duration of an election. It caps how much of the previous leader's silence counts towards its timeout,
 /// because earlier silence is not meaningful.
 const MAX_PREDECESSOR_SILENCE: FailureTimeout = FailureTimeout::from_millis(600);
+/// A timer that fires later than this shows that this node itself is short of CPU time.
+const MAX_TIMER_DELAY: Duration = Duration::from_millis(20);
 
 /// The result of a long poll: the node, the time at which the request was sent, and the response.
 type PollResult = (NodeId, Duration, Result<Observation, ObserveError>);
@@ -54,6 +60,10 @@ pub(crate) struct CoordinatorTask {
     followed: Option<NodeId>,
     /// While this node is leader, the previous leader and the time since which it has been silent.
     predecessor: Option<(NodeId, Duration)>,
+    /// The shorter timeout for the first request to the previous leader.
+    predecessor_timeout: Option<Duration>,
+    /// The epoch of the last switchover for which the primary was told to start a new WAL segment.
+    prepared_epoch: u64,
     leadership: watch::Receiver<Leadership>,
     state: watch::Receiver<Arc<ClusterState>>,
     local_observation: watch::Receiver<Observation>,
@@ -115,6 +125,8 @@ impl CoordinatorTask {
             is_leader: false,
             followed: None,
             predecessor: None,
+            predecessor_timeout: None,
+            prepared_epoch: 0,
             tasks: tasks.clone(),
         };
         let job = Job::new("database coordinator")
@@ -134,6 +146,7 @@ impl CoordinatorTask {
                 .elapsed()
                 .saturating_sub(silence.min(MAX_PREDECESSOR_SILENCE.get()));
             self.predecessor = self.followed.take().filter(|_| is_leader).map(|id| (id, since));
+            self.predecessor_timeout = predecessor_timeout(silence);
         }
         if !is_leader && let Some(leader) = leader.filter(|leader| *leader != self.consensus.me()) {
             self.followed = Some(leader);
@@ -148,7 +161,12 @@ impl CoordinatorTask {
         let me = self.consensus.me();
         for id in state.nodes().keys().filter(|id| **id != me) {
             if self.in_flight.insert(*id) {
-                self.polls.push(self.long_poll(*id));
+                let is_predecessor = self.predecessor.is_some_and(|(predecessor, _)| predecessor == *id);
+                let poll = match self.predecessor_timeout.take_if(|_| is_predecessor) {
+                    Some(timeout) => self.poll_predecessor(*id, timeout),
+                    None => self.long_poll(*id),
+                };
+                self.polls.push(poll);
             }
         }
         for id in self.consensus.unreachable_peers() {
@@ -164,6 +182,25 @@ impl CoordinatorTask {
     fn record_unreachable(&mut self, id: NodeId) {
         let since = self.started.elapsed().saturating_sub(MIN_UNREACHABLE_TIME.get());
         self.record_response(id, since, Err(ObserveError::NoResponse));
+    }
+
+    /// Polls the previous leader, and reports it as lost if it does not respond within `timeout`.
+    fn poll_predecessor(&self, id: NodeId, timeout: Duration) -> LongPoll {
+        let mut poll = self.long_poll(id);
+        let started = self.started;
+        async move {
+            let deadline = Instant::now() + timeout;
+            if let Ok(result) = tokio::time::timeout_at(deadline, &mut poll).await {
+                return result;
+            }
+            if deadline.elapsed() > MAX_TIMER_DELAY {
+                return poll.await;
+            }
+            let normal_timeout = FailureTimeout::from_millis(UNRESPONSIVE_TIMEOUT_MS).get();
+            let silent_since = started.elapsed().saturating_sub(normal_timeout);
+            (id, silent_since, Err(ObserveError::NoResponse))
+        }
+        .boxed()
     }
 
     fn long_poll(&self, id: NodeId) -> LongPoll {
@@ -215,6 +252,29 @@ impl CoordinatorTask {
         }
     }
 
+    /// Returns the command that starts a new WAL segment, if `actions` are the first that pause writes for a
+    /// switchover. It only shortens the pause, so it is not repeated after a failure.
+    fn switchover_preparation(&mut self, database: &DatabaseState, actions: &[Action]) -> Option<Action> {
+        let Action::SendCommand(_, DriverCommand::Hold { epoch }) = *actions.first()? else {
+            return None;
+        };
+        let primary = database.replication_config.as_ref()?.primary;
+        let is_first = std::mem::replace(&mut self.prepared_epoch, epoch) != epoch;
+        is_first.then_some(Action::SendCommand(primary, DriverCommand::SwitchWal { epoch }))
+    }
+
+    /// Performs a slow action. A long poll that was left waiting meanwhile could time out although its node responds.
+    async fn run_while_polling(&mut self, action: &Action) -> Result<(), ConsensusError> {
+        let drivers = self.drivers.clone();
+        let mut performing = std::pin::pin!(perform_action(&drivers, action));
+        loop {
+            tokio::select! {
+                result = &mut performing => return result,
+                Some(response) = self.polls.next() => self.handle_poll_result(response),
+            }
+        }
+    }
+
     /// Decides and performs the actions, once every node has responded or failed to respond.
     async fn decide_and_act(&mut self) -> RoundResult {
         let state = Arc::clone(&self.consensus.state().borrow());
@@ -242,6 +302,12 @@ impl CoordinatorTask {
         };
         let actions = decide(&view);
         let trigger = failover_trigger(&view, &actions);
+        if let Some(preparation) = self.switchover_preparation(database, &actions) {
+            self.run_while_polling(&preparation).await?;
+            self.tracker.reset_change_age();
+            self.delay = Duration::ZERO;
+            return Ok(Round::More);
+        }
         let drivers = self.drivers.clone();
         let span = database.change.as_ref().map_or_else(
             tracing::Span::none,

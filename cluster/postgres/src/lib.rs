@@ -21,6 +21,7 @@ mod network;
 mod offline;
 pub mod parameters;
 mod scram;
+mod segment_size;
 mod service;
 #[cfg(test)]
 mod simulation;
@@ -46,11 +47,16 @@ use network::{Acceptor, Clients, Network};
 
 pub use driver::{programs_dir, programs_dir_of};
 pub use error::DatabaseError;
-pub use external::{ExternalDatabase, ExternalOptions};
+pub use external::{ExternalDatabase, ExternalError, ExternalOptions, ExternalSession};
 pub use local::LocalServer;
 pub use logins::{DEFAULT_LOGIN_CONNECTIONS, Login, Logins};
 pub use lost_writes::LostWrites;
+pub use network::warm_session_options;
 pub use offline::{StoppedDatabase, Upgraded};
+pub use segment_size::{InvalidSegmentSize, SegmentSize};
+
+/// The cluster version from which all nodes support small WAL segments, early following and warm sessions.
+pub const FAST_FAILOVER_VERSION: u32 = 5;
 
 const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_PROMISE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -102,6 +108,8 @@ pub struct DatabaseOptions {
     pub identity: NodeIdentity,
     /// Time after which a non-empty WAL segment is closed, so that it can be archived.
     pub archive_timeout: Live<Option<Duration>>,
+    /// The segment size for a database that this node creates.
+    pub segment_size: SegmentSize,
     /// The interval between two verifications of all page checksums, or `None` to rely on the server's own reads.
     pub verify_interval: Option<Duration>,
     /// The waits of the caller's probe of the data disk.
@@ -161,6 +169,7 @@ impl Database {
             bin_dir: options.bin_dir,
             account: options.account.clone(),
             archive_timeout: options.archive_timeout,
+            segment_size: options.segment_size,
             verify_interval: options.verify_interval,
             disk_wait: options.disk_wait,
             password: superuser_password(&options.identity).into(),

@@ -61,14 +61,19 @@ impl DriverService for Service {
     async fn order(&self, request: Request<OrderRequest>) -> Result<Response<Reply>, Status> {
         let order: DriverCommand = serde_json::from_slice(&request.into_inner().body)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let driver = self.driver.clone();
-        let result = tokio::task::spawn_blocking(move || driver.command(&order)).await;
-        match result {
-            Ok(Ok(())) => Ok(Response::new(Reply::default())),
-            Ok(Err(error)) => Err(Status::internal(error.to_string())),
+        match run_command(self.driver.clone(), order).await {
+            Ok(()) => Ok(Response::new(Reply::default())),
             Err(error) => Err(Status::internal(error.to_string())),
         }
     }
+}
+
+async fn run_command(driver: Driver, command: DriverCommand) -> Result<(), CommandError> {
+    match command {
+        DriverCommand::SwitchWal { epoch } => driver.switch_wal(epoch).await?,
+        _ => tokio::task::spawn_blocking(move || driver.command(&command)).await??,
+    }
+    Ok(())
 }
 
 /// Client for the drivers of all nodes. It calls the local driver directly.
@@ -129,12 +134,9 @@ impl DriverClients {
 
     pub(crate) async fn command(&self, node: NodeId, command: &DriverCommand) -> Result<(), CommandError> {
         if node == self.consensus.me() {
-            let local = self.local.clone();
-            let command = command.clone();
-            let accepting = tokio::task::spawn_blocking(move || local.command(&command));
-            let joined = tokio::time::timeout(COMMAND_TIMEOUT.get(), accepting).await;
-            let accepted = joined.map_err(|_| CommandError::Timeout("the disk"))??;
-            return Ok(accepted?);
+            let accepting = run_command(self.local.clone(), command.clone());
+            let result = tokio::time::timeout(COMMAND_TIMEOUT.get(), accepting).await;
+            return result.map_err(|_| CommandError::Timeout("the disk"))?;
         }
         let body = serde_json::to_vec(command)?;
         let mut client = DriverClient::new(self.consensus.channel(node)?);

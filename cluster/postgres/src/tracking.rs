@@ -6,8 +6,28 @@ use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::ReplicationChange;
+use conclave_runtime::FailureTimeout;
 
 use crate::coordinator::{NodeObservation, Observation, Role};
+
+/// The silence after which a leader that a majority has replaced also counts as a lost database node.
+const REPLACED_LEADER_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(650);
+/// The minimum time that such a node gets to respond to its successor. It exceeds the longest supported round trip.
+const MIN_RESPONSE_TIME: FailureTimeout = FailureTimeout::from_millis(120);
+/// A leader that was silent for a shorter time has not timed out. It has exited, or transferred the leadership.
+const MIN_ELECTION_SILENCE: FailureTimeout = FailureTimeout::from_millis(300);
+/// An election that takes longer shows that the other nodes, or the network between them, were slow too.
+const MAX_ELECTION_SILENCE: FailureTimeout = FailureTimeout::from_millis(800);
+
+/// Returns how long a new leader waits for its predecessor, which has been silent for `silence`. Returns `None` if the
+/// election is no evidence against that node, so that the normal timeouts apply.
+pub(crate) fn predecessor_timeout(silence: Duration) -> Option<Duration> {
+    if silence < MIN_ELECTION_SILENCE.get() || silence > MAX_ELECTION_SILENCE.get() {
+        return None;
+    }
+    let remaining = REPLACED_LEADER_TIMEOUT.get().saturating_sub(silence);
+    Some(remaining.max(MIN_RESPONSE_TIME.get()))
+}
 
 /// The reason why a driver did not respond.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,6 +157,11 @@ impl NodeTracker {
         self.nodes.iter().map(|(id, node)| (*id, snapshot(node))).collect()
     }
 
+    /// Makes the timeouts of the pending change start again.
+    pub(crate) fn reset_change_age(&mut self) {
+        self.change = None;
+    }
+
     /// Returns the time since the pending change last advanced, or since there has been none.
     pub(crate) fn change_age_ms(&mut self, now: Duration, change: Option<&ReplicationChange>) -> u64 {
         self.change.take_if(|(known, _)| known.as_ref() != change);
@@ -147,4 +172,15 @@ impl NodeTracker {
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_prompt_election_after_a_timeout_shortens_the_wait() {
+        let timeouts = [20, 450, 700, 3000].map(|ms| predecessor_timeout(Duration::from_millis(ms)).map(millis));
+        assert_eq!(timeouts, [None, Some(200), Some(120), None]);
+    }
 }

@@ -366,7 +366,19 @@ async fn the_database_is_upgraded_through_a_standby_or_left_unchanged() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a newer PostgreSQL: deploy/test --extended"]
 async fn the_database_of_a_single_node_is_upgraded_offline() {
-    let test = TestCluster::one().await;
+    check_offline_upgrade(false, "1MB").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a newer PostgreSQL: deploy/test --extended"]
+async fn the_database_keeps_its_large_wal_segments_in_an_upgrade() {
+    check_offline_upgrade(true, "16MB").await;
+}
+
+async fn check_offline_upgrade(large_wal_segments: bool, expected_size: &str) {
+    let mut config = conclave_chaos_tests::database_only();
+    config.insert("database".into(), json!({"large_wal_segments": large_wal_segments}));
+    let test = TestCluster::one_with(config).await;
     let version = install_newer_postgres(&test, 1).await;
     tenant_request(&test, 1, "POST", "before").await.unwrap();
     assert!(
@@ -389,6 +401,10 @@ async fn the_database_of_a_single_node_is_upgraded_offline() {
     );
     start(&test, 1).await;
     assert!(runs_postgres_version(&test, &version).await);
+    assert_eq!(
+        test.database(1).run("SHOW wal_segment_size").await.unwrap(),
+        [expected_size]
+    );
     tenant_request(&test, 1, "GET", "before").await.unwrap();
 }
 

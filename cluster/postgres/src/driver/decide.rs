@@ -17,6 +17,9 @@ use super::server_settings::SyncQuorum;
 use super::session::ServerState;
 use crate::coordinator::{Observation, Role};
 
+/// How long a primary that has handed over stays stopped, so that its recovery does not slow down the promotion.
+const RESTART_DELAY: Duration = Duration::from_millis(500);
+
 /// The connections that the network layer currently allows: this node's upstream, and access to its own server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Gates {
@@ -148,6 +151,10 @@ pub(crate) struct DriverState {
     loaded_quorum: Option<SyncQuorum>,
     /// In a switchover, the epoch and the end of the WAL after the last client finished.
     pub(crate) drained: Option<(u64, Lsn)>,
+    /// The epoch of a switchover in which the other nodes can form a quorum without this one.
+    spare_in_epoch: Option<u64>,
+    /// The time at which the server was last stopped as a deposed primary.
+    demoted_at: Duration,
     /// The timeline of the last promotion, and the position at which it branched from its parent.
     pub(crate) last_promotion: Option<(u32, Lsn)>,
     pub(crate) repair: RepairState,
@@ -276,14 +283,21 @@ impl DriverState {
         match view.goal {
             Goal::Wait => Step::Idle,
             Goal::Initialize => Step::Initialize,
-            Goal::Drain { .. } => match view.server {
+            Goal::Drain { epoch } => match view.server {
                 Some(server) if server.in_recovery => Step::Idle,
-                Some(_) => Step::Drain,
+                Some(server) => {
+                    if self.drained.is_none() {
+                        let quorum = &self.verified_quorum;
+                        let streaming = quorum.names.iter().filter(|name| server.standbys.contains(*name));
+                        self.spare_in_epoch = (streaming.count() > quorum.count as usize).then_some(*epoch);
+                    }
+                    Step::Drain
+                }
                 None if view.has_data && !view.rewind_incomplete => Step::StartStandby,
                 // The switchover has become a failover, in which this node counts as a standby.
                 None => Step::Idle,
             },
-            Goal::Standby { .. } => self.towards_standby(view),
+            Goal::Standby { epoch, .. } => self.towards_standby(view, *epoch),
             Goal::Promote { epoch, timeline, .. } => match view.server {
                 // The server always starts as a standby. If an earlier attempt crashed after removing `standby.signal`
                 // and before starting the new timeline, the server would otherwise come up as a second primary on the
@@ -332,14 +346,16 @@ impl DriverState {
         }
     }
 
-    fn towards_standby(&mut self, view: &DriverView<'_>) -> Step {
+    fn towards_standby(&mut self, view: &DriverView<'_>, epoch: u64) -> Step {
         if view.server.is_some_and(|server| !server.in_recovery) {
+            self.demoted_at = view.now;
             return Step::Demote;
         }
         if let Some(step) = self.repair.step(view) {
             return step;
         }
-        if view.running || unusable_data(view).is_some() {
+        let is_delayed = self.spare_in_epoch == Some(epoch) && view.now < self.demoted_at + RESTART_DELAY;
+        if view.running || is_delayed || unusable_data(view).is_some() {
             return Step::Idle;
         }
         // A former primary also starts unchanged, because only its recovery shows where its WAL ends.
@@ -377,6 +393,17 @@ impl DriverState {
     pub(crate) fn record_closed(&mut self) {
         self.serving = None;
     }
+}
+
+/// Returns the position at which a candidate's new timeline will begin, if standbys may stream from it before its
+/// promotion. Only a standby whose WAL ends at or before that position may do so.
+///
+/// The candidate must have replayed all that it has received. It would otherwise pass on a partial record, and take the
+/// standby's report of that position for an acknowledgement of the commits that replace the record.
+pub(crate) fn early_stream_end(goal: &Goal, server: &ServerState) -> Option<WalPosition> {
+    let is_candidate = matches!(goal, Goal::Promote { timeline, .. } if server.timeline < *timeline);
+    let is_final = server.in_recovery && !server.has_receiver && server.lsn == server.replayed;
+    (is_candidate && is_final).then(|| server.replayed_position())
 }
 
 pub(super) fn configured_timeline(view: &DriverView<'_>) -> u32 {

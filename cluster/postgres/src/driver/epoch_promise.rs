@@ -49,8 +49,8 @@ impl EpochPromise {
     /// duplicate.
     pub(crate) fn accept(&mut self, command: &DriverCommand) -> bool {
         let epoch = match command {
-            // `Hold` is not an epoch promise.
-            DriverCommand::Hold { .. } => return false,
+            // These commands are not epoch promises.
+            DriverCommand::Hold { .. } | DriverCommand::SwitchWal { .. } => return false,
             DriverCommand::Initialize => 0,
             DriverCommand::PromiseEpoch { epoch }
             | DriverCommand::Drain { epoch }
@@ -150,11 +150,17 @@ impl EpochPromise {
                 quorum_members: config.quorum_members.clone(),
                 old_members: None,
             },
-            (None | Some(DriverCommand::Drain { .. } | DriverCommand::Hold { .. }), Some(config)) => Goal::Standby {
+            (
+                None | Some(DriverCommand::Drain { .. } | DriverCommand::Hold { .. } | DriverCommand::SwitchWal { .. }),
+                Some(config),
+            ) => Goal::Standby {
                 epoch: config.epoch,
                 upstream: Some(config.primary),
             },
-            (None | Some(DriverCommand::Drain { .. } | DriverCommand::Hold { .. }), None) => Goal::Wait,
+            (
+                None | Some(DriverCommand::Drain { .. } | DriverCommand::Hold { .. } | DriverCommand::SwitchWal { .. }),
+                None,
+            ) => Goal::Wait,
         }
     }
 }

@@ -28,6 +28,7 @@ mod task;
 mod timelines;
 mod upgrade;
 pub(crate) mod wal_comparison;
+mod wal_switch;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -46,9 +47,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::DatabaseError;
 use crate::coordinator::{DriverCommand, Observation};
 use crate::service::DriverClients;
+use crate::{DatabaseError, SegmentSize};
 use acknowledged::AcknowledgedWal;
 use admission::Admission;
 pub(crate) use admission::Admitted;
@@ -74,6 +75,7 @@ pub(crate) struct DriverOptions {
     pub(crate) bin_dir: Option<PathBuf>,
     pub(crate) account: Account,
     pub(crate) archive_timeout: Live<Option<Duration>>,
+    pub(crate) segment_size: SegmentSize,
     pub(crate) verify_interval: Option<Duration>,
     pub(crate) disk_wait: WaitTimer,
     pub(crate) password: Credential,
@@ -91,6 +93,8 @@ struct Shared {
     consensus: Consensus,
     account: Account,
     layout: Layout,
+    /// The superuser's password.
+    password: Credential,
     promise: Mutex<EpochPromise>,
     /// Its lock is held during a write, which a hung disk blocks. Readers of `promise` never wait for it.
     promise_file: Mutex<EpochPromiseFile>,
@@ -151,6 +155,7 @@ impl Driver {
             consensus: consensus.clone(),
             account: options.account.clone(),
             layout: layout.clone(),
+            password: options.password.clone(),
             promise_file: Mutex::new(file),
             waits: Waits::new(options.disk_wait),
             integrity: Integrity::open(layout.checksums_file())?,
@@ -176,7 +181,7 @@ impl Driver {
             state: consensus.state(),
             promise: Mutex::new(promise),
         });
-        let probe = Probe::new(Arc::clone(&shared), options.password.expose().to_owned());
+        let probe = Probe::new(Arc::clone(&shared));
         let programs = Programs {
             layout: layout.clone(),
             account: options.account,
@@ -190,6 +195,7 @@ impl Driver {
             programs,
             node_name: options.node_name,
             node_dir: options.data_dir,
+            new_segment_size: options.segment_size,
             session: None,
             expects_server: false,
             recovery: None,
@@ -353,12 +359,13 @@ impl Driver {
         waited.unwrap_or_else(|_| self.observation())
     }
 
-    /// Returns the epoch of the switchover for which this node's database users must pause, if there is one.
+    /// Returns the epoch of the switchover for which this node's database users must pause, if there is one. The
+    /// pause begins with the coordinator's command, or with the choice of a candidate if that command was lost.
     pub(crate) fn pause_epoch(&self) -> Option<u64> {
         let database_state = self.shared.database_state();
         let switchover_epoch = database_state
             .change
-            .filter(|change| matches!(change.kind, ChangeKind::Switchover(_)))
+            .filter(|change| matches!(change.kind, ChangeKind::Switchover(_)) && change.candidate.is_some())
             .map_or(0, |change| change.epoch);
         let committed_epoch = database_state.replication_config.map_or(0, |config| config.epoch);
         let requested_pause = switchover_epoch.max(*self.shared.requested_pause.borrow());

@@ -191,7 +191,7 @@ mod tests {
             password: "password".into(),
             replication_password: "".into(),
         };
-        programs.initdb().await.unwrap();
+        programs.initdb(crate::SegmentSize::SMALL).await.unwrap();
         let data = &programs.layout.data;
         assert_eq!(damaged_pages(data), []);
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{FailureTimeout, Tasks, WaitTimer, allow_blocking};
 use conclave_status::details::Stall;
-use conclave_types::Credential;
 use tokio::time::Instant;
 
 use super::Shared;
@@ -90,7 +89,6 @@ impl Waits {
 
 pub(super) struct Probe {
     shared: Arc<Shared>,
-    password: Credential,
     session: Option<(Session, Instant)>,
     last: Option<Activity>,
 }
@@ -120,10 +118,9 @@ impl Work for Probe {
 }
 
 impl Probe {
-    pub(super) fn new(shared: Arc<Shared>, password: String) -> Self {
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
         Self {
             shared,
-            password: password.into(),
             session: None,
             last: None,
         }
@@ -147,7 +144,7 @@ impl Probe {
             Some((session, opened_at)) if opened_at.elapsed() < SESSION_LIFETIME => (session, opened_at),
             _ => {
                 let (session, connection) =
-                    Session::connect(&self.shared.layout, self.password.expose(), "postgres").await?;
+                    Session::connect(&self.shared.layout, self.shared.password.expose(), "postgres").await?;
                 Tasks::new("database probe").spawn("session", connection);
                 (session, Instant::now())
             }

@@ -13,7 +13,7 @@ use tokio::process::Command;
 
 use super::layout::{COPY_PORT, Layout};
 use super::timelines::Timelines;
-use crate::DatabaseError;
+use crate::{DatabaseError, SegmentSize};
 
 // These timeouts only count the time for which a program makes no progress.
 const CONTROLDATA_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ pub(crate) enum ShutdownMode {
 
 impl Programs {
     /// Creates a database cluster with the superuser `conclave`.
-    pub(crate) async fn initdb(&self) -> Result<(), DatabaseError> {
+    pub(crate) async fn initdb(&self, segment_size: SegmentSize) -> Result<(), DatabaseError> {
         let staging = self.reset_staging_dir("initdb")?;
         let password_file = self.layout.base.join("initdb.password");
         self.write_secret(&password_file, self.password.expose())?;
@@ -54,6 +54,7 @@ impl Programs {
             .arg(&staging)
             .arg("--pwfile")
             .arg(&password_file)
+            .arg(format!("--wal-segsize={}", segment_size.mebibytes()))
             .args(["--username=conclave", "--auth=scram-sha-256", "--data-checksums"])
             .args(["--encoding=UTF8", "--locale=C.UTF-8"]);
         let outcome = run("initdb", command, INITDB_TIMEOUT).await;

@@ -170,7 +170,10 @@ fn render(programs: &Programs, node_name: &str, quorum: &SyncQuorum, parameters:
         ("max_slot_wal_keep_size", "2GB".into()),
         ("wal_receiver_timeout", replication_timeout.clone()),
         ("wal_sender_timeout", replication_timeout),
-        ("wal_retrieve_retry_interval", "100ms".into()),
+        // A promotion can sleep for this long. The upstream socket delays repeated attempts.
+        ("wal_retrieve_retry_interval", "10ms".into()),
+        // A promotion would rename and sync every recycled segment.
+        ("wal_recycle", "off".into()),
         ("recovery_target_timeline", "latest".into()),
         ("restart_after_crash", "off".into()),
         ("client_connection_check_interval", "1s".into()),

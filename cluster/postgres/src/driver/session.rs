@@ -8,11 +8,11 @@ use conclave_runtime::FailureTimeout;
 use conclave_status::details::{Lag, WalPosition};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, NoTls, Row, Statement};
 
 use super::layout::{COPY_PORT, LOCAL_PORT, Layout};
-use super::timelines::SEGMENT_BYTES;
-use crate::{DatabaseError, RESERVED_USERS, SUPERUSER};
+use crate::{DatabaseError, RESERVED_USERS, SUPERUSER, SegmentSize};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the driver's status query. A server that does not respond in time is not considered healthy.
@@ -92,13 +92,14 @@ pub(crate) struct CopySource {
     /// Names of the standbys that stream from the primary.
     pub(crate) standbys: BTreeSet<String>,
     /// The numbers of the primary's WAL segments.
-    segments: Vec<i64>,
+    segments: Vec<u64>,
+    segment_size: SegmentSize,
 }
 
 impl CopySource {
     /// Returns whether the primary has later WAL, but no longer the segment that contains `lsn`.
     pub(crate) fn has_removed(&self, lsn: Lsn) -> bool {
-        let needed = (lsn.0 / SEGMENT_BYTES).cast_signed();
+        let needed = self.segment_size.number_at(lsn);
         !self.segments.contains(&needed) && self.segments.iter().any(|segment| *segment > needed)
     }
 }
@@ -115,6 +116,7 @@ pub(crate) struct Session {
 /// The status query. A standby's timeline is the highest one for which it has WAL, either in its current stream or in
 /// `pg_wal`. The control file is not sufficient: it records a timeline only when pages are written, long after WAL on
 /// that timeline was acknowledged. Timeline numbers are never reused, so a higher timeline is always a later one.
+/// The directory has hundreds of files, so it is listed only while there is no stream, as in every election.
 ///
 /// PostgreSQL shows a WAL receiver as streaming as soon as it connects, even if the primary then rejects its request
 /// for WAL that has been removed. A receiver therefore only counts once it has received a message, or has waited for
@@ -128,8 +130,9 @@ const OBSERVE_SQL: &str = "
         CASE WHEN pg_is_in_recovery()
             THEN greatest(
                 (SELECT received_tli FROM pg_stat_wal_receiver),
-                (SELECT max(('x' || substr(name, 1, 8))::bit(32)::int)
-                    FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'),
+                CASE WHEN NOT EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming') THEN
+                    (SELECT ('x' || left(max(name), 8))::bit(32)::int FROM pg_ls_dir('pg_wal') name
+                        WHERE length(name) = 24 AND ltrim(name, '0123456789ABCDEF') = '') END,
                 (SELECT min_recovery_end_timeline FROM pg_control_recovery()),
                 (SELECT timeline_id FROM pg_control_checkpoint()))
             ELSE ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int END,
@@ -237,8 +240,7 @@ impl Session {
     pub(crate) async fn prepare_as_source(&self) -> Result<Option<CopySource>, DatabaseError> {
         let sql = "SELECT timeline, known, current_setting('server_version_num')::int / 10000,
                 ARRAY(SELECT application_name FROM pg_stat_replication WHERE state = 'streaming'),
-                ARRAY(SELECT ('x' || substr(name, 9, 8) || substr(name, 23, 2))::bit(40)::bigint
-                    FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$') FROM
+                ARRAY(SELECT pg_ls_dir('pg_wal')), (SELECT bytes_per_wal_segment FROM pg_control_init()) FROM
             (SELECT CASE WHEN pg_is_in_recovery() THEN NULL ELSE
                 ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int END AS timeline) here,
             (SELECT timeline_id AS known FROM pg_control_checkpoint()) file";
@@ -252,11 +254,17 @@ impl Session {
         if timeline.is_some_and(|timeline| control_timeline < timeline) {
             self.checkpoint().await?;
         }
+        let segment_bytes = u64::from(row.get::<_, i32>(5).unsigned_abs());
+        let segment_size =
+            SegmentSize::try_from(segment_bytes).map_err(|error| DatabaseError::Unexpected(error.to_string()))?;
+        let file_names: Vec<&str> = row.get(4);
+        let segments = file_names.iter().filter_map(|name| segment_size.parse_file_name(name));
         Ok(timeline.map(|timeline| CopySource {
             timeline: timeline.unsigned_abs(),
             version: row.get::<_, i32>(2).unsigned_abs(),
             standbys: row.get::<_, Vec<String>>(3).into_iter().collect(),
-            segments: row.get(4),
+            segments: segments.map(|(_, number)| number).collect(),
+            segment_size,
         }))
     }
 
@@ -372,7 +380,7 @@ impl Session {
     pub(crate) async fn synchronous_standby_names(&self) -> Result<String, DatabaseError> {
         let row = quickly(
             "show the quorum",
-            self.client.query_one("SHOW synchronous_standby_names", &[]),
+            self.client.query_typed_one("SHOW synchronous_standby_names", &[]),
         )
         .await?;
         Ok(row.get(0))
@@ -415,13 +423,11 @@ impl Session {
             .collect())
     }
 
-    /// Returns the running values of the parameters in `names`, the other parameters that are pending a restart, and
-    /// whether the server is a standby that has paused WAL replay.
+    /// Returns the running values of the parameters in `names`, and the other parameters that are pending a restart.
     pub(crate) async fn parameters(
         &self,
         names: &[&str],
-        in_recovery: bool,
-    ) -> Result<(BTreeMap<String, u64>, Vec<String>, bool), DatabaseError> {
+    ) -> Result<(BTreeMap<String, u64>, Vec<String>), DatabaseError> {
         let sql = "SELECT name, setting, pending_restart, name = ANY($1) FROM pg_settings
             WHERE name = ANY($1) OR pending_restart ORDER BY name";
         let rows = quickly("read the parameters", self.client.query(sql, &[&names])).await?;
@@ -440,16 +446,18 @@ impl Session {
                 _ => {}
             }
         }
-        if !in_recovery {
-            return Ok((running, pending, false));
-        }
+        Ok((running, pending))
+    }
+
+    /// Returns whether a standby has paused WAL replay.
+    pub(crate) async fn is_replay_paused(&self) -> Result<bool, DatabaseError> {
         let row = quickly(
             "check WAL replay",
             self.client
                 .query_one("SELECT pg_get_wal_replay_pause_state() = 'paused'", &[]),
         )
         .await?;
-        Ok((running, pending, row.get(0)))
+        Ok(row.get(0))
     }
 
     /// Returns the end of the flushed WAL.
@@ -477,7 +485,7 @@ impl Session {
         while Instant::now() < deadline {
             let row = self
                 .client
-                .query_one("SELECT pg_is_in_recovery()", &[])
+                .query_typed_one("SELECT pg_is_in_recovery()", &[])
                 .await
                 .map_err(DatabaseError::query("wait for the promotion"))?;
             if !row.get::<_, bool>(0) {
@@ -499,22 +507,17 @@ impl Session {
     /// interrupted wait the outcome is unknown, and the caller simply retries. The row only shows that a commit could
     /// be acknowledged in its epoch.
     pub(crate) async fn write_probe_commit(&self, epoch: u64) -> Result<(), DatabaseError> {
-        let epoch = i64::try_from(epoch).map_err(|_| DatabaseError::Unexpected("the epoch is too large".into()))?;
-        self.client
-            .batch_execute(
-                "CREATE SCHEMA IF NOT EXISTS conclave_ha; CREATE TABLE IF NOT EXISTS conclave_ha.marker (
-                    singleton boolean PRIMARY KEY DEFAULT true CHECK (singleton), epoch bigint NOT NULL)",
-            )
-            .await
-            .map_err(DatabaseError::query("create the quorum probe table"))?;
-        self.client
-            .execute(
-                "INSERT INTO conclave_ha.marker (epoch) VALUES ($1)
-                 ON CONFLICT (singleton) DO UPDATE SET epoch = excluded.epoch",
-                &[&epoch],
-            )
-            .await
-            .map_err(DatabaseError::query("write the quorum probe row"))?;
-        Ok(())
+        let write = format!(
+            "INSERT INTO conclave_ha.marker (epoch) VALUES ({epoch})
+             ON CONFLICT (singleton) DO UPDATE SET epoch = excluded.epoch"
+        );
+        match self.client.batch_execute(&write).await {
+            Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => {}
+            result => return result.map_err(DatabaseError::query("write the quorum probe row")),
+        }
+        let create = "CREATE SCHEMA IF NOT EXISTS conclave_ha; CREATE TABLE IF NOT EXISTS conclave_ha.marker (
+            singleton boolean PRIMARY KEY DEFAULT true CHECK (singleton), epoch bigint NOT NULL)";
+        self.execute("create the quorum probe table", create).await?;
+        self.execute("write the quorum probe row", &write).await
     }
 }

@@ -15,8 +15,11 @@ use super::task::{DriverTask, MAX_STEP_TIME, STOP_TIMEOUT};
 use crate::DatabaseError;
 use crate::parameters::{Parameters, StartupRole, constrained_names, parse_control_data};
 
-/// Interval between queries for the server's running parameters.
-const PARAMETER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between two checks of the replication lag, or of a standby's replay.
+const CHECK_INTERVAL: Duration = Duration::from_secs(4);
+/// The parameters are read twice after a reload, because the first query can precede the signal.
+const READS_AFTER_RELOAD: u32 = 2;
+const SECOND_READ_DELAY: Duration = Duration::from_secs(1);
 /// Time that clients get to finish before an in-place restart disconnects them. New clients wait at the proxies for
 /// longer than this.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -36,6 +39,16 @@ pub(crate) struct SettingsSync {
     /// Number of restart requests that have been handled.
     restarts_handled: u64,
     last_check: Option<Instant>,
+    /// The number of times that the running parameters were read since they could last have changed.
+    reads: u32,
+}
+
+impl SettingsSync {
+    /// Makes the next iteration read the running parameters.
+    pub(super) fn invalidate(&mut self) {
+        self.last_check = None;
+        self.reads = 0;
+    }
 }
 
 impl DriverTask {
@@ -88,7 +101,7 @@ impl DriverTask {
             if let Some(session) = &self.session {
                 session.reload().await?;
             }
-            self.settings_sync.last_check = None;
+            self.settings_sync.invalidate();
         }
         let paused = self.check_parameters(&parameters, server_state.in_recovery).await?;
         let restart_requests = *self.shared.restarts.borrow();
@@ -100,7 +113,7 @@ impl DriverTask {
             Goal::Standby { upstream: Some(_), .. } if server_state.in_recovery => {
                 tracing::info!(ordered = restart_requested, paused, "restarting the standby");
                 self.settings_sync.restarts_handled = restart_requests;
-                self.settings_sync.last_check = None;
+                self.settings_sync.invalidate();
                 self.session = None;
                 progress::idle(self.stop(ShutdownMode::Fast, STOP_TIMEOUT)).await?;
                 self.shared.wake.notify_one();
@@ -114,7 +127,7 @@ impl DriverTask {
                 let quorum = self.quorum(view, quorum_members, old_members.as_ref());
                 self.settings_sync.restarts_handled = restart_requests;
                 // The restart changes the running parameters.
-                self.settings_sync.last_check = None;
+                self.settings_sync.invalidate();
                 progress::allow(MAX_STEP_TIME, allow_blocking(self.restart_primary(*epoch, &quorum))).await?;
                 Ok(true)
             }
@@ -127,10 +140,14 @@ impl DriverTask {
     /// its primary was started with a higher value.
     async fn check_parameters(&mut self, wanted: &Parameters, in_recovery: bool) -> Result<bool, DatabaseError> {
         let is_first_check = self.settings_sync.last_check.is_none();
+        // The settings of an adopted server are not rewritten, so no reload follows a change of the parameters.
+        let has_new_values = self.shared.details.borrow().parameters.wanted != wanted.0;
+        let must_read = has_new_values || self.settings_sync.reads < READS_AFTER_RELOAD;
+        let interval = if must_read { SECOND_READ_DELAY } else { CHECK_INTERVAL };
         if self
             .settings_sync
             .last_check
-            .is_some_and(|last_check| last_check.elapsed() < PARAMETER_CHECK_INTERVAL)
+            .is_some_and(|last_check| last_check.elapsed() < interval)
         {
             return Ok(false);
         }
@@ -139,16 +156,19 @@ impl DriverTask {
         };
         self.settings_sync.last_check = Some(Instant::now());
         self.update_health_warnings(in_recovery).await?;
-        let (running, pending_restart, paused) = session.parameters(&constrained_names(), in_recovery).await?;
-        let status = ParameterStatus {
-            wanted: wanted.0.clone(),
-            pending: wanted.pending(&running),
-            running,
-            pending_restart,
-        };
-        self.shared.details.send_modify(|details| details.parameters = status);
+        if must_read {
+            let (running, pending_restart) = session.parameters(&constrained_names()).await?;
+            let status = ParameterStatus {
+                wanted: wanted.0.clone(),
+                pending: wanted.pending(&running),
+                running,
+                pending_restart,
+            };
+            self.shared.details.send_modify(|details| details.parameters = status);
+            self.settings_sync.reads += 1;
+        }
         // A pause seen on the first check may be caused by the server's startup.
-        Ok(paused && !is_first_check)
+        Ok(in_recovery && !is_first_check && session.is_replay_paused().await?)
     }
 
     /// Restarts the primary in place. Connected clients finish first or are disconnected after a grace period, and new

@@ -12,6 +12,7 @@ use conclave_runtime::FailureTimeout;
 use conclave_status::details::WalPosition;
 
 use super::Driver;
+use super::decide::early_stream_end;
 use super::epoch_promise::Goal;
 use super::session::ServerState;
 use super::timelines::Timelines;
@@ -96,11 +97,28 @@ impl Driver {
         Ok(request.relation(&response, checksum))
     }
 
-    /// Responds to a standby's request. Fails unless this node is a primary from which standbys may stream.
+    /// Returns the local server's state if the standby may compare its WAL with it. A standby that cannot follow a
+    /// candidate early waits here for the promotion.
+    async fn stream_source(&self, request: &CompareRequest) -> Option<ServerState> {
+        let mut samples = self.shared.sample.subscribe();
+        while self.shared.gates.borrow().replication {
+            let server = samples.borrow_and_update().state.clone()?;
+            let (goal, _) = self.shared.goal();
+            if !server.in_recovery || early_stream_end(&goal, &server).is_some_and(|end| request.ends_by(end)) {
+                return Some(server);
+            }
+            if !matches!(goal, Goal::Promote { .. }) {
+                break;
+            }
+            samples.changed().await.ok()?;
+        }
+        None
+    }
+
+    /// Responds to a standby's request. Fails unless standbys may stream from this node.
     pub(crate) async fn describe_wal(&self, request: &CompareRequest) -> Result<CompareResponse, DatabaseError> {
-        let is_open = self.shared.gates.borrow().replication;
-        let server = self.shared.sample.borrow().state.clone();
-        let Some(server) = server.filter(|server| is_open && !server.in_recovery) else {
+        let source = tokio::time::timeout(CHECK_TIMEOUT.get(), self.stream_source(request)).await;
+        let Ok(Some(server)) = source else {
             return Err(DatabaseError::Unexpected("the node is not a primary".into()));
         };
         let timeline = server.timeline;

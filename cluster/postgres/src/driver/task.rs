@@ -13,7 +13,7 @@ use conclave_runtime::process::StartGuard;
 use conclave_runtime::{Backoff, FailureTimeout, Shutdown, Tasks, allow_blocking, progress};
 use tokio::time::Instant;
 
-use super::decide::{DriverState, DriverView, Gates, Step};
+use super::decide::{DriverState, DriverView, Gates, Step, early_stream_end};
 use super::epoch_promise::Goal;
 use super::programs::{Programs, ShutdownMode};
 use super::server_settings::SyncQuorum;
@@ -21,15 +21,15 @@ use super::session::{ServerState, Session};
 use super::settings_sync::SettingsSync;
 use super::stream_check::ServerSample;
 use super::{Shared, is_switchover_in_progress, repair};
-use crate::DatabaseError;
+use crate::{DatabaseError, FAST_FAILOVER_VERSION, SegmentSize};
 
 /// Polling interval once the server has reached its goal. Urgent events wake the task earlier.
-const IDLE_TICK: Duration = Duration::from_millis(250);
+const IDLE_TICK: Duration = Duration::from_millis(500);
 /// Polling interval while there is work to do.
 const TICK: Duration = Duration::from_millis(100);
-/// Polling interval while a failover waits for this node's WAL position to settle, or for its promotion.
+/// Polling interval during the other steps of a failover or a switchover.
 const FAST_TICK: Duration = Duration::from_millis(15);
-/// Polling interval while a switchover waits for clients to disconnect. All writes are paused meanwhile.
+/// Polling interval while all writes wait for this node's clients to disconnect, or for its stream to end.
 const DRAIN_TICK: Duration = Duration::from_millis(3);
 /// Delay of the checkpoint after a promotion, whose syncs would otherwise slow down the first commits.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
@@ -48,6 +48,8 @@ pub(super) struct DriverTask {
     pub(super) node_name: String,
     /// The node's `data_dir`.
     pub(super) node_dir: PathBuf,
+    /// The segment size for a database that this node creates.
+    pub(super) new_segment_size: SegmentSize,
     pub(super) session: Option<Session>,
     /// Whether the server should be running, because the driver has started or seen it and has not stopped it since.
     pub(super) expects_server: bool,
@@ -86,10 +88,16 @@ impl DriverTask {
                 goal,
                 Goal::Standby { upstream: None, .. } | Goal::Promote { .. } | Goal::Drain { .. }
             );
-        let is_primary = server_state.is_some_and(|server| !server.in_recovery);
+        let has_streamed = server_state.as_ref().is_some_and(|server| server.has_received);
+        let has_promised = matches!(goal, Goal::Standby { upstream: None, .. });
+        let is_settling = has_promised && has_streamed && !self.shared.observation.borrow().settled;
+        let is_connecting = server_state
+            .as_ref()
+            .is_some_and(|server| server.in_recovery && !server.receiving);
+        let is_primary = server_state.as_ref().is_some_and(|server| !server.in_recovery);
         let is_draining = is_primary && self.draining.is_some() && self.driver_state.drained.is_none();
-        let pause = match (urgent, idle) {
-            _ if is_draining => DRAIN_TICK,
+        let pause = match (urgent, idle && server_state.is_some() && !is_connecting) {
+            _ if is_draining || is_settling => DRAIN_TICK,
             (true, _) => FAST_TICK,
             (false, false) => TICK,
             (false, true) => IDLE_TICK,
@@ -188,6 +196,7 @@ impl DriverTask {
                 shared.wake.notify_one();
             });
             self.session = Some(session);
+            self.settings_sync.invalidate();
             self.shared.starts.record_ready();
         }
         match self.session.as_ref()?.server_state().await {
@@ -266,7 +275,12 @@ impl DriverTask {
                 }
                 Step::StopForRepair(reason) => self.stop_for_repair(reason).await,
                 Step::Repair(reason) => self.repair(reason).await,
-                Step::Promote { timeline, from } => self.promote(epoch, timeline, from, &quorum).await,
+                Step::Promote { timeline, from } => {
+                    if self.allows_early_following(&view, epoch) {
+                        self.allow_replication(epoch);
+                    }
+                    self.promote(epoch, timeline, from, &quorum).await
+                }
                 Step::VerifyQuorum => self.verify_quorum(epoch, &quorum).await,
                 Step::Drain => self.drain(epoch).await,
                 Step::Fail(reason) => Err(DatabaseError::Unexpected(reason)),
@@ -274,6 +288,14 @@ impl DriverTask {
         };
         progress::allow(allowed_time, allow_blocking(performing)).await?;
         Ok(false)
+    }
+
+    /// Returns whether the standbys may connect to this candidate while it is being promoted.
+    fn allows_early_following(&self, view: &DriverView<'_>, epoch: u64) -> bool {
+        // A standby of version 0.4 streams without comparing its WAL.
+        let all_compare = self.shared.state.borrow().cluster_version() >= FAST_FAILOVER_VERSION;
+        let end = view.server.and_then(|server| early_stream_end(view.goal, server));
+        all_compare && end.is_some() && view.database.upgrade_version(epoch).is_none()
     }
 
     pub(super) fn quorum(
@@ -292,7 +314,12 @@ impl DriverTask {
     async fn initialize(&mut self, server_state: Option<&ServerState>) -> Result<(), DatabaseError> {
         if !self.programs.layout.has_data() {
             tracing::info!("initializing a new database cluster");
-            self.record_start(self.programs.initdb()).await?;
+            let cluster_version = self.shared.state.borrow().cluster_version();
+            let segment_size = match self.new_segment_size {
+                size if size.is_supported_by(cluster_version) => size,
+                _ => SegmentSize::LARGE,
+            };
+            self.record_start(self.programs.initdb(segment_size)).await?;
         }
         if server_state.is_none() {
             return self.start(&SyncQuorum::default()).await;
@@ -419,7 +446,7 @@ impl DriverTask {
             if Instant::now() >= deadline {
                 return Err(DatabaseError::Timeout("applying the synchronous quorum"));
             }
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
         if self.driver_state.must_wait_for_reload(&before, quorum) {
             // The checkpointer decides whether commits wait at all, and it may be busy for a long time. It reloads the

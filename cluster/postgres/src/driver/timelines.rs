@@ -8,12 +8,12 @@ use conclave_cluster_state::database::Lsn;
 use conclave_runtime::account::Account;
 use conclave_status::details::WalPosition;
 
-use crate::DatabaseError;
+use crate::{DatabaseError, SegmentSize};
 
 /// The reason written to a placeholder history file, which reserves the number of a timeline that was never started.
 const PLACEHOLDER_REASON: &str = "claimed by an abandoned promotion";
-/// The WAL segment size that `initdb` uses.
-pub(super) const SEGMENT_BYTES: u64 = 16 << 20;
+/// Offset of the segment size in the header of a segment's first page.
+const SEGMENT_SIZE_OFFSET: u64 = 32;
 const PAGE_BYTES: usize = 8192;
 /// Byte range of the page address in a WAL page header.
 const PAGE_ADDRESS: std::ops::Range<usize> = 8..16;
@@ -35,12 +35,25 @@ impl Timelines<'_> {
         self.wal.join(format!("{timeline:08X}.history"))
     }
 
-    fn segment(&self, timeline: u32, at: Lsn) -> PathBuf {
-        let number = at.0 / SEGMENT_BYTES;
-        let per_file = (1 << 32) / SEGMENT_BYTES;
-        let high = number / per_file;
-        let low = number % per_file;
-        self.wal.join(format!("{timeline:08X}{high:08X}{low:08X}"))
+    fn segment(&self, timeline: u32, at: Lsn, size: SegmentSize) -> PathBuf {
+        self.wal.join(size.file_name(timeline, size.number_at(at)))
+    }
+
+    /// Returns the size of the segments, or `None` if there is no segment. This also works while the server is stopped.
+    pub(super) fn segment_size(&self) -> Result<Option<SegmentSize>, DatabaseError> {
+        for entry in std::fs::read_dir(&self.wal).map_err(DatabaseError::file("list", &self.wal))? {
+            let path = entry.map_err(DatabaseError::file("list", &self.wal))?.path();
+            if path.file_name().is_none_or(|name| name.len() != 24) {
+                continue;
+            }
+            match declared_size(&path) {
+                Ok(Some(size)) => return Ok(Some(size)),
+                Ok(None) => {}
+                Err(error) if is_missing(&error) => {}
+                Err(error) => return Err(DatabaseError::file("read", &path)(error)),
+            }
+        }
+        Ok(None)
     }
 
     /// Makes the next promotion use timeline `target`. PostgreSQL picks the number after the highest timeline that has
@@ -98,16 +111,15 @@ impl Timelines<'_> {
         let Some(last_byte) = end.lsn.0.checked_sub(1) else {
             return Ok(None);
         };
+        let Some(size) = self.segment_size()? else {
+            return Ok(None);
+        };
         for start in starts.iter().filter(|start| start.timeline >= end.timeline) {
-            let path = self.segment(start.timeline, Lsn(last_byte));
-            match File::open(&path).and_then(|segment| checksum_until(&segment, last_byte)) {
+            let path = self.segment(start.timeline, Lsn(last_byte), size);
+            match File::open(&path).and_then(|segment| checksum_until(&segment, last_byte, size)) {
                 Ok(Some(checksum)) => return Ok(Some(checksum)),
                 Ok(None) => {}
-                Err(error)
-                    if matches!(
-                        error.kind(),
-                        std::io::ErrorKind::NotFound | std::io::ErrorKind::UnexpectedEof
-                    ) => {}
+                Err(error) if is_missing(&error) => {}
                 Err(error) => return Err(DatabaseError::file("read", &path)(error)),
             }
         }
@@ -154,13 +166,16 @@ impl Timelines<'_> {
     /// the transfer is interrupted, recovery reads the partial segment instead of the parent's complete one and cannot
     /// continue. The cluster would then lose acknowledged WAL.
     fn remove_partial_segment(&self, timeline: u32, branch_point: &BranchPoint) -> Result<(), DatabaseError> {
-        let new = self.segment(timeline, branch_point.at);
-        let old = self.segment(branch_point.parent, branch_point.at);
+        let Some(size) = self.segment_size()? else {
+            return Ok(());
+        };
+        let new = self.segment(timeline, branch_point.at, size);
+        let old = self.segment(branch_point.parent, branch_point.at, size);
         if !new.exists() || !old.exists() {
             return Ok(());
         }
         let read = |path: &Path| std::fs::read(path).map_err(DatabaseError::file("read", path));
-        if is_partial(&read(&new)?, &read(&old)?, branch_point.at) {
+        if is_partial(&read(&new)?, &read(&old)?, branch_point.at, size) {
             tracing::info!(
                 timeline,
                 "removing a partial WAL segment that is complete on the parent timeline"
@@ -169,6 +184,21 @@ impl Timelines<'_> {
         }
         Ok(())
     }
+}
+
+fn is_missing(error: &std::io::Error) -> bool {
+    matches!(
+        error.kind(),
+        std::io::ErrorKind::NotFound | std::io::ErrorKind::UnexpectedEof
+    )
+}
+
+/// Returns the size in a segment's header, or `None` if the segment has not been written yet.
+fn declared_size(path: &Path) -> std::io::Result<Option<SegmentSize>> {
+    let mut field = [0; 4];
+    File::open(path)?.read_exact_at(&mut field, SEGMENT_SIZE_OFFSET)?;
+    let bytes = u64::from(u32::from_le_bytes(field));
+    Ok(SegmentSize::try_from(bytes).ok())
 }
 
 fn parse_starts(timeline: u32, history: &str) -> Vec<WalPosition> {
@@ -186,9 +216,9 @@ fn parse_starts(timeline: u32, history: &str) -> Vec<WalPosition> {
 }
 
 /// Returns a checksum of the last two pages up to the position `last_byte`, or `None` if they have not been written.
-fn checksum_until(segment: &File, last_byte: u64) -> std::io::Result<Option<u64>> {
+fn checksum_until(segment: &File, last_byte: u64, size: SegmentSize) -> std::io::Result<Option<u64>> {
     let page_bytes = PAGE_BYTES as u64;
-    let offset = last_byte % SEGMENT_BYTES;
+    let offset = last_byte % size.bytes();
     let segment_start = last_byte - offset;
     let mut page = offset - offset % page_bytes;
     loop {
@@ -198,7 +228,7 @@ fn checksum_until(segment: &File, last_byte: u64) -> std::io::Result<Option<u64>
             break;
         }
         // After a forced switch, the WAL ends at the end of a segment whose last pages are unused.
-        if offset + 1 < SEGMENT_BYTES || page == 0 {
+        if offset + 1 < size.bytes() || page == 0 {
             return Ok(None);
         }
         page -= page_bytes;
@@ -223,9 +253,9 @@ fn branch_point(text: &str) -> Option<BranchPoint> {
 
 /// Returns whether the new timeline's segment ends before the branch point while the parent's segment continues. In
 /// unclear cases it returns `false`. Anything acknowledged on the new timeline comes after the branch point.
-fn is_partial(new: &[u8], old: &[u8], switch: Lsn) -> bool {
-    let within = usize::try_from(switch.0 % SEGMENT_BYTES).unwrap_or(0);
-    let start = switch.0 - switch.0 % SEGMENT_BYTES;
+fn is_partial(new: &[u8], old: &[u8], switch: Lsn, size: SegmentSize) -> bool {
+    let within = usize::try_from(switch.0 % size.bytes()).unwrap_or(0);
+    let start = switch.0 - switch.0 % size.bytes();
     let pages = |segment: &[u8]| {
         let is_written = |(number, page): &(usize, &[u8])| {
             let address = (start + (number * PAGE_BYTES) as u64).to_le_bytes();
@@ -251,14 +281,14 @@ fn is_partial(new: &[u8], old: &[u8], switch: Lsn) -> bool {
 mod tests {
     use super::*;
 
-    const START: u64 = 3 * SEGMENT_BYTES;
+    const SIZES: [SegmentSize; 2] = [SegmentSize::SMALL, SegmentSize::LARGE];
 
     /// Returns a segment that contains `bytes` bytes of WAL.
-    fn segment(bytes: usize) -> Vec<u8> {
+    fn segment(bytes: usize, size: SegmentSize) -> Vec<u8> {
         let mut segment = vec![0; 4 * PAGE_BYTES];
         for (number, page) in segment.chunks_mut(PAGE_BYTES).enumerate() {
             page.fill(7);
-            page[PAGE_ADDRESS].copy_from_slice(&(START + (number * PAGE_BYTES) as u64).to_le_bytes());
+            page[PAGE_ADDRESS].copy_from_slice(&(3 * size.bytes() + (number * PAGE_BYTES) as u64).to_le_bytes());
         }
         segment[bytes..].fill(0);
         segment
@@ -266,22 +296,37 @@ mod tests {
 
     #[test]
     fn wal_checksum_covers_only_written_bytes_before_the_position() {
+        SIZES.into_iter().for_each(check_checksums);
+    }
+
+    fn check_checksums(size: SegmentSize) {
         let checksum = |written: usize, end: u64| {
             let file = tempfile::tempfile().unwrap();
-            file.set_len(SEGMENT_BYTES).unwrap();
-            file.write_all_at(&segment(written), 0).unwrap();
-            checksum_until(&file, START + end - 1).unwrap()
+            file.set_len(size.bytes()).unwrap();
+            file.write_all_at(&segment(written, size), 0).unwrap();
+            checksum_until(&file, 3 * size.bytes() + end - 1, size).unwrap()
         };
         assert_eq!(checksum(9000, 9000).unwrap(), checksum(20_000, 9000).unwrap());
         assert_ne!(checksum(9000, 9000), checksum(8900, 9000));
         assert_eq!(checksum(8000, 9000), None);
-        assert_ne!(checksum(9000, SEGMENT_BYTES), checksum(9100, SEGMENT_BYTES));
+        assert_ne!(checksum(9000, size.bytes()), checksum(9100, size.bytes()));
     }
 
     #[test]
     fn detects_partial_segment() {
+        SIZES.into_iter().for_each(check_partial_segments);
+    }
+
+    fn check_partial_segments(size: SegmentSize) {
         let switch = 2 * PAGE_BYTES + 100;
-        let partial = |new: usize, old: usize| is_partial(&segment(new), &segment(old), Lsn(START + switch as u64));
+        let partial = |new: usize, old: usize| {
+            is_partial(
+                &segment(new, size),
+                &segment(old, size),
+                Lsn(3 * size.bytes() + switch as u64),
+                size,
+            )
+        };
         assert!(partial(PAGE_BYTES, switch), "a page is missing");
         assert!(
             partial(2 * PAGE_BYTES + 50, switch),
@@ -324,16 +369,5 @@ mod tests {
         timelines.make_startable().unwrap();
         assert_eq!(timelines.list().unwrap(), [2, 3, 4]);
         assert_eq!(timelines.switch_point(4), Some(Lsn(0x500_0028)));
-    }
-
-    #[test]
-    fn segment_names_match_postgres() {
-        let account = Account::for_children("postgres").unwrap();
-        let timelines = Timelines {
-            wal: PathBuf::new(),
-            account: &account,
-        };
-        let name = timelines.segment(2, Lsn(0x16_B374_D848));
-        assert_eq!(name, Path::new("0000000200000016000000B3"));
     }
 }

@@ -122,7 +122,10 @@ impl Programs {
             password: self.password.clone(),
             replication_password: Credential::default(),
         };
-        new.initdb().await?;
+        // `pg_upgrade` requires the same segment size in both databases.
+        let no_wal = || DatabaseError::Unexpected("the database has no WAL segment".into());
+        let segment_size = self.timelines().segment_size()?.ok_or_else(no_wal)?;
+        new.initdb(segment_size).await?;
         new.write_passfile()?;
         let mut command = new.command("pg_upgrade");
         command.arg("--old-bindir").arg(self.layout.bin());

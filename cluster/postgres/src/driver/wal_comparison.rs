@@ -63,6 +63,11 @@ impl CompareRequest {
         Self { starts, end }
     }
 
+    /// Returns whether the standby's WAL ends at or before `limit`.
+    pub(crate) fn ends_by(&self, limit: WalPosition) -> bool {
+        self.end.timeline <= limit.timeline && self.end.lsn <= limit.lsn
+    }
+
     /// Returns the position up to which both nodes have the same timelines, or `None` if they use one number for two
     /// different timelines.
     pub(crate) fn shared_end(&self, primary_starts: &[WalPosition]) -> Option<WalPosition> {

@@ -14,7 +14,9 @@ mod channel_binding;
 mod forwarding;
 mod origin;
 mod protocol;
+mod reconnect_limit;
 mod startup;
+mod warm_session;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -37,7 +39,9 @@ use forwarding::forward_bidirectional;
 pub(crate) use forwarding::{
     Clients, ProtocolState, SHUTTING_DOWN_MESSAGE, forward_client, reject_client, send_termination_error,
 };
+use reconnect_limit::ReconnectLimit;
 pub(crate) use startup::Acceptor;
+pub use warm_session::warm_session_options;
 
 /// How long a node that has lost contact with the majority keeps routing clients to the last known primary.
 const ROUTE_LEASE: FailureTimeout = FailureTimeout::from_millis(1500);
@@ -49,6 +53,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const UPSTREAM_WAIT_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(5);
 /// Interval between attempts to connect to the upstream.
 const UPSTREAM_RETRY_INTERVAL: Duration = Duration::from_millis(15);
+/// How long the relay keeps a standby's connection while its gate is closed. A candidate opens the gate at about the
+/// time at which its standbys connect.
+const GATE_WAIT: Duration = Duration::from_millis(100);
 /// Timeout for each step of the relay handshake. Peers send these bytes immediately.
 const HANDSHAKE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 
@@ -60,7 +67,16 @@ const NO_QUORUM_MESSAGE: &str =
 /// connection.
 const FOR_CLIENTS: u8 = b'C';
 const FOR_REPLICATION: u8 = b'R';
+/// After its activation, such a connection repeats the handshake with [`FOR_CLIENTS`].
+const FOR_WARM_SESSION: u8 = b'W';
 const OPEN: u8 = b'O';
+
+/// The connection that a client already has to the primary's node. Only a warm session has one.
+enum ServerConnection {
+    None,
+    Local(UnixStream),
+    Peer(Box<PeerStream>),
+}
 
 /// The reason why a connection could not be forwarded. No data was exchanged, so it is safe to retry.
 #[derive(Debug, thiserror::Error)]
@@ -161,10 +177,27 @@ async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
     if !members.borrow_and_update().nodes().contains_key(&id) {
         return Err("the peer is not a member of this cluster");
     }
-    let purpose = tokio::time::timeout(HANDSHAKE_TIMEOUT.get(), peer.read_u8()).await;
-    let Ok(Ok(purpose)) = purpose else {
-        return Err("the peer did not send a connection request");
-    };
+    let mut purpose = read_purpose(&mut peer).await?;
+    let mut warm_session = None;
+    if purpose == FOR_WARM_SESSION {
+        let mut local = connect_to_local_server(context).await?;
+        peer.write_u8(OPEN).await.map_err(|_| "the peer has disconnected")?;
+        let removed = async {
+            let _removed_or_stopping = members.wait_for(|state| !state.nodes().contains_key(&id)).await;
+        };
+        tokio::select! {
+            () = removed => return Ok(()),
+            () = shutdown.requested() => return Ok(()),
+            result = warm_session::forward_until_activation(&mut peer, &mut local) => {
+                result.map_err(|_| "the warm session has ended")?;
+            }
+        }
+        purpose = read_purpose(&mut peer).await?;
+        if purpose != FOR_CLIENTS {
+            return Err("a warm session can only become a client's connection");
+        }
+        warm_session = Some(local);
+    }
     if purpose == FOR_CLIENTS {
         let epoch = tokio::time::timeout(HANDSHAKE_TIMEOUT.get(), peer.read_u64()).await;
         let Ok(Ok(epoch)) = epoch else {
@@ -180,6 +213,9 @@ async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
         _ => false,
     };
     let mut gates = context.driver.gates();
+    if purpose == FOR_REPLICATION {
+        let _opened_or_waited = tokio::time::timeout(GATE_WAIT, gates.wait_for(is_open)).await;
+    }
     let before = *gates.borrow_and_update();
     if !is_open(&before) {
         return Err("this node's server does not accept that kind of connection");
@@ -188,9 +224,10 @@ async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
     if matches!(admitted, Some(None)) {
         return Err("this node's server is about to stop for a planned change");
     }
-    let mut local = UnixStream::connect(&context.local_socket)
-        .await
-        .map_err(|_| "the local server is not listening")?;
+    let (mut local, protocol) = match warm_session {
+        Some(local) => (local, ProtocolState::logged_in()),
+        None => (connect_to_local_server(context).await?, ProtocolState::default()),
+    };
     peer.write_u8(OPEN).await.map_err(|_| "the peer has disconnected")?;
     let closed = async {
         // A new serving epoch does not close connections, because the primary is the same.
@@ -208,7 +245,7 @@ async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
         return Ok(());
     }
     let _entered = context.clients.register();
-    let client = (&mut peer, ProtocolState::default());
+    let client = (&mut peer, protocol);
     let closing = Some(context.driver.closing());
     let termination = forward_client(client, &mut local, &context.clients, closing, closed, shutdown).await;
     drop((local, admitted));
@@ -216,6 +253,18 @@ async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
         send_termination_error(&mut peer, reason).await;
     }
     Ok(())
+}
+
+async fn read_purpose(peer: &mut (impl AsyncRead + Unpin)) -> Result<u8, &'static str> {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT.get(), peer.read_u8()).await {
+        Ok(Ok(purpose)) => Ok(purpose),
+        _ => Err("the peer did not send a connection request"),
+    }
+}
+
+async fn connect_to_local_server(context: &ListenerContext) -> Result<UnixStream, &'static str> {
+    let connected = UnixStream::connect(&context.local_socket).await;
+    connected.map_err(|_| "the local server is not listening")
 }
 
 /// Starts a Unix socket listener that forwards to the upstream. `from_server` is true for the socket that only the
@@ -238,9 +287,13 @@ fn start_upstream(
     let shutdown = tasks.shutdown();
     tasks.spawn_event_loop("database upstream", async move {
         let mut listener = conclave_net::Acceptor::new("database upstream", listener);
+        let mut limit = ReconnectLimit::default();
         while let Some(stream) = shutdown.run_until(listener.next_connection()).await {
             if from_server {
                 context.driver.record_wal_request();
+                if let Some(delay) = limit.delay(Instant::now()) {
+                    tokio::time::sleep(delay).await;
+                }
             }
             let context = context.clone();
             let shutdown = shutdown.clone();
@@ -297,7 +350,8 @@ fn start_proxy(context: ListenerContext, listener: TcpListener, tasks: &Tasks) {
     let (route, routes) = watch::channel(Route::default());
     let consensus = context.consensus.clone();
     let shutdown = tasks.shutdown();
-    tasks.spawn_event_loop("database route", update_route(consensus, route, shutdown.clone()));
+    let routing = update_route(consensus, context.driver.clone(), route, shutdown.clone());
+    tasks.spawn_event_loop("database route", routing);
     let connections = tasks.clone();
     tasks.spawn_event_loop("database proxy", async move {
         let mut listener = conclave_net::Acceptor::new("database proxy", listener);
@@ -342,9 +396,10 @@ impl QuorumContact {
 ///
 /// A Raft election is shorter than the lease, so it disconnects no clients. A lease that is too long can only cause
 /// stale reads, because writes to a deposed primary are never acknowledged.
-async fn update_route(consensus: Consensus, route: watch::Sender<Route>, shutdown: Shutdown) {
+async fn update_route(consensus: Consensus, driver: Driver, route: watch::Sender<Route>, shutdown: Shutdown) {
     let mut state = consensus.state();
     let mut leadership = consensus.leadership();
+    let mut requested_pause = driver.requested_pause();
     let mut contact = QuorumContact::new(Instant::now());
     loop {
         let has_quorum = leadership.borrow_and_update().has_quorum;
@@ -353,7 +408,7 @@ async fn update_route(consensus: Consensus, route: watch::Sender<Route>, shutdow
         let remaining = |limit: Duration| limit.saturating_sub(without_contact);
         let lease = remaining(ROUTE_LEASE.get());
         let until_isolated = remaining(ISOLATION_TIMEOUT.get());
-        let paused = is_switchover_in_progress(&database);
+        let paused = is_switchover_in_progress(&database) && driver.pause_epoch().is_some();
         let config = database.replication_config.filter(|_| !lease.is_zero());
         let next = Route {
             primary: config.as_ref().map(|config| config.primary),
@@ -380,6 +435,7 @@ async fn update_route(consensus: Consensus, route: watch::Sender<Route>, shutdow
             () = shutdown.requested() => return,
             changed = state.changed() => if changed.is_err() { return },
             changed = leadership.changed() => if changed.is_err() { return },
+            changed = requested_pause.changed() => if changed.is_err() { return },
             () = lease_ends => {}
         }
     }
@@ -389,6 +445,19 @@ async fn proxy(context: &ListenerContext, client: TcpStream, mut routes: watch::
     let Some(Some(mut client)) = shutdown.run_until(context.acceptor.accept(client)).await else {
         return;
     };
+    if let Some(standby) = warm_session::requested_standby(&client) {
+        let forwarding = Box::pin(warm_session::proxy(
+            context,
+            &mut client,
+            standby,
+            &mut routes,
+            shutdown,
+        ));
+        if let Some(Err(error)) = shutdown.run_until(forwarding).await {
+            reject_client(&mut client, &error.to_string()).await;
+        }
+        return;
+    }
     let _entered = context.clients.register();
     let deadline = Instant::now() + context.primary_wait_timeout;
     let mut last_error = "there is no primary: a failover is in progress".to_owned();
@@ -403,7 +472,9 @@ async fn proxy(context: &ListenerContext, client: TcpStream, mut routes: watch::
             break;
         }
         if let (Some(primary), false) = (route.primary, route.paused) {
-            match forward_to_primary(context, &mut client, (primary, route.epoch), &mut routes, shutdown).await {
+            let target = (primary, route.epoch);
+            let server = ServerConnection::None;
+            match forward_to_primary(context, &mut client, target, server, &mut routes, shutdown).await {
                 Ok(()) => return,
                 Err(error) => last_error = error.to_string(),
             }
@@ -418,6 +489,7 @@ async fn forward_to_primary<S: AsyncRead + AsyncWrite + Unpin>(
     context: &ListenerContext,
     client: &mut S,
     (primary, epoch): (NodeId, u64),
+    server: ServerConnection,
     routes: &mut watch::Receiver<Route>,
     shutdown: &Shutdown,
 ) -> Result<(), ForwardError> {
@@ -425,15 +497,26 @@ async fn forward_to_primary<S: AsyncRead + AsyncWrite + Unpin>(
         let _closed_or_stopping = routes.wait_for(|route| route.primary != Some(primary)).await;
     };
     tokio::pin!(deposed);
+    let (protocol, greeting) = match server {
+        ServerConnection::None => (ProtocolState::default(), &[][..]),
+        _ => (ProtocolState::logged_in(), warm_session::ACTIVATED),
+    };
     if primary != context.consensus.me() {
         let handshake = [&[FOR_CLIENTS], epoch.to_be_bytes().as_slice()].concat();
+        let connecting = async {
+            match server {
+                ServerConnection::Peer(peer) => request_access(*peer, "the new primary", &handshake).await,
+                _ => connect_to_relay(context, primary, &handshake).await,
+            }
+        };
         // A lost primary does not respond, and waiting for it must not delay the switch to its successor.
         let connected = tokio::select! {
-            connected = connect_to_relay(context, primary, &handshake) => connected,
+            connected = connecting => connected,
             () = &mut deposed => Err(ForwardError::Deposed),
         };
         let mut peer = connected?;
-        let connection = (&mut *client, ProtocolState::default());
+        client.write_all(greeting).await?;
+        let connection = (&mut *client, protocol);
         let termination = forward_client(connection, &mut peer, &context.clients, None, deposed, shutdown).await;
         drop(peer);
         if let Some(reason) = termination {
@@ -448,14 +531,18 @@ async fn forward_to_primary<S: AsyncRead + AsyncWrite + Unpin>(
     let Some(admitted) = context.driver.admit() else {
         return Err(ForwardError::Draining);
     };
-    let mut local = UnixStream::connect(&context.local_socket).await?;
+    let mut local = match server {
+        ServerConnection::Local(local) => local,
+        _ => UnixStream::connect(&context.local_socket).await?,
+    };
     let closed = async {
         let gate_closed = async {
             let _closed_or_stopping = gates.wait_for(|gates| gates.serving.is_none()).await;
         };
         tokio::select! { () = deposed => {}, () = gate_closed => {} }
     };
-    let connection = (&mut *client, ProtocolState::default());
+    client.write_all(greeting).await?;
+    let connection = (&mut *client, protocol);
     let closing = Some(context.driver.closing());
     let termination = forward_client(connection, &mut local, &context.clients, closing, closed, shutdown).await;
     drop((local, admitted));
@@ -474,15 +561,20 @@ async fn connect_to_relay(
 ) -> Result<PeerStream, ForwardError> {
     let state = Arc::clone(&context.consensus.state().borrow());
     let record = state.nodes().get(&node).ok_or(ForwardError::NotAMember(node))?;
-    let mut peer = context
+    let peer = context
         .connector
         .connect(node.0, &record.address, record.ports.database)
         .await?;
-    let rejected = |_| ForwardError::Rejected(record.name.clone());
+    request_access(peer, &record.name, handshake).await
+}
+
+/// Sends a handshake to the relay of the node `name`, and waits for its consent.
+async fn request_access(mut peer: PeerStream, name: &str, handshake: &[u8]) -> Result<PeerStream, ForwardError> {
+    let rejected = |_| ForwardError::Rejected(name.to_owned());
     peer.write_all(handshake).await.map_err(rejected)?;
     match tokio::time::timeout(HANDSHAKE_TIMEOUT.get(), peer.read_u8()).await {
         Ok(Ok(OPEN)) => Ok(peer),
-        _ => Err(ForwardError::Rejected(record.name.clone())),
+        _ => Err(ForwardError::Rejected(name.to_owned())),
     }
 }
 

@@ -178,6 +178,16 @@ impl Default for ProtocolState {
 }
 
 impl ProtocolState {
+    /// Returns the state of a connection whose client has logged in and has no open request.
+    pub(super) fn logged_in() -> Self {
+        Self {
+            startup: StartupState::Done,
+            ready_pending: 0,
+            ready_delivered: 1,
+            ..Self::default()
+        }
+    }
+
     /// Records bytes from the client before they are forwarded to the server.
     pub(crate) fn on_client_bytes(&mut self, bytes: &[u8]) {
         let bytes = self.consume_startup(bytes);

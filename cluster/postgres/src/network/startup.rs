@@ -174,6 +174,12 @@ pub(crate) struct AcceptedClient<S> {
 }
 
 impl<S> AcceptedClient<S> {
+    /// Returns a parameter of the startup message.
+    pub(super) fn parameter(&self, name: &str) -> Option<&str> {
+        let value = parameter(&self.startup_message[8..], name.as_bytes())?;
+        std::str::from_utf8(value).ok()
+    }
+
     fn new(stream: Either<S, AcceptedStream<S>>, startup_message: Vec<u8>) -> Self {
         Self {
             stream,

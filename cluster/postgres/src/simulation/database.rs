@@ -5,9 +5,9 @@ use conclave_cluster_state::NodeId;
 use super::node::CopyJob;
 use super::server::{DataDirectory, Primary, Receiver, Recovery, Server};
 use super::wal::{Record, Wal};
-use super::world::{Message, World, note};
+use super::world::{Message, Mutant, World, note};
 use crate::driver::server_settings::SyncQuorum;
-use crate::driver::wal_comparison::WalRelation;
+use crate::driver::wal_comparison::{CompareRequest, WalRelation};
 
 impl World {
     /// Starts a server process on the node's data directory.
@@ -247,6 +247,36 @@ impl World {
         }
     }
 
+    fn may_follow_early(&self, end: Record, candidate: NodeId) -> bool {
+        let Some(limit) = self.early_stream_end(candidate) else {
+            return false;
+        };
+        let request = CompareRequest::new(self.wal.starts(end), self.wal.position(end));
+        request.ends_by(limit) || self.mutant == Some(Mutant::FollowEarlyUnchecked)
+    }
+
+    /// Makes the positions that the standbys reported to a candidate count as acknowledgements after its promotion.
+    pub(super) fn report_early_followers(&mut self, candidate: NodeId) {
+        let mut reports = Vec::new();
+        for node in &self.nodes {
+            if let (Server::Recovery(recovery), Some(data)) = (&node.server, &node.data)
+                && let Some(receiver) = &recovery.receiver
+                && receiver.from == candidate
+                && !receiver.disconnected
+            {
+                reports.push(Message::Flushed {
+                    from: node.id,
+                    to: candidate,
+                    incarnation: receiver.incarnation,
+                    at: self.wal.lsn(data.flushed),
+                });
+            }
+        }
+        for report in reports {
+            self.send(report);
+        }
+    }
+
     fn connect_receiver(&mut self, id: NodeId) {
         let node = self.peek(id);
         let (Server::Recovery(recovery), Some(data)) = (&node.server, &node.data) else {
@@ -262,8 +292,10 @@ impl World {
         let source = self.peek(from);
         let ready = match &source.server {
             Server::Primary(primary) => self.now >= primary.ready,
-            _ => false,
+            Server::Recovery(_) => source.gates.replication && self.may_follow_early(data.end, from),
+            Server::Off => false,
         };
+        let is_early = matches!(source.server, Server::Recovery(_));
         let open = ready && source.gates.replication && self.reaches_database(id, from) && !node.disk_full;
         let Some(upstream_data) = source.data.as_ref().filter(|_| open) else {
             return;
@@ -271,14 +303,19 @@ impl World {
         let incarnation = source.incarnation;
         let upstream_end = upstream_data.flushed;
         let end = data.end;
-        if !self.rng.once_in(8) {
+        // A standby's connection is usually waiting when the candidate opens its gate.
+        if !self.rng.once_in(if is_early { 2 } else { 8 }) {
             return;
         }
         let is_refused = self.compare_wal(id, from, self.wal.position(end)) != Some(WalRelation::Contained);
         self.node(id).is_stream_refused = is_refused;
         self.fetch_acknowledged(id, from);
-        if is_refused {
+        let ignores_refusal = is_early && self.mutant == Some(Mutant::FollowEarlyUnchecked);
+        if is_refused && !ignores_refusal {
             return;
+        }
+        if is_early {
+            self.count("early following");
         }
         if !self.wal.contains(upstream_end, end) {
             self.checks

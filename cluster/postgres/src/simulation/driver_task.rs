@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use conclave_cluster_state::NodeId;
-use conclave_status::details::RepairReason;
+use conclave_status::details::{RepairReason, WalPosition};
 
 use super::database::{clone_data, initial_data};
 use super::node::{CopyJob, Job, Node, TaskState};
 use super::server::{Primary, Server, name};
 use super::world::{Mutant, World, note};
 use crate::coordinator::DriverCommand;
-use crate::driver::decide::{DriverView, Gates, Step};
+use crate::driver::decide::{DriverView, Gates, Step, early_stream_end};
 use crate::driver::epoch_promise::Goal;
 use crate::driver::repair;
 use crate::driver::server_settings::SyncQuorum;
@@ -46,6 +46,14 @@ impl World {
         let goal = node.promise.goal(state.replication_config.as_ref(), node.id);
         let stale = !node.confirmed && matches!(goal, Goal::Primary { .. } | Goal::Promote { .. } | Goal::Drain { .. });
         (if stale { Goal::Wait } else { goal }, node.promise.epoch)
+    }
+
+    /// Returns the limit for the standbys of a candidate that has not been promoted yet.
+    pub(super) fn early_stream_end(&self, id: NodeId) -> Option<WalPosition> {
+        let node = self.peek(id);
+        let server = node.server.server_state(&self.wal, node.data.as_ref(), self.now)?;
+        let (goal, _) = self.goal(node);
+        early_stream_end(&goal, &server)
     }
 
     /// Advances the driver task by one step.
@@ -192,6 +200,9 @@ impl World {
             Step::Promote { timeline, .. } => {
                 if self.peek(id).disk_full {
                     return;
+                }
+                if self.early_stream_end(id).is_some() {
+                    self.allow_replication(id, epoch);
                 }
                 self.reserve(id, timeline);
                 (
@@ -467,6 +478,7 @@ impl World {
         node.driver_state.last_promotion = Some((timeline, at));
         note!(self, "{id}: promoted to timeline {timeline} at {at}");
         self.count("promotion");
+        self.report_early_followers(id);
         self.begin_step(id, Step::VerifyQuorum, epoch, quorum);
         if self.mutant == Some(Mutant::ServeBeforeProbe) {
             self.allow_clients(id, epoch);

@@ -29,6 +29,8 @@ pub(super) enum Mutant {
     LosePromise,
     /// A standby keeps receiving WAL after its epoch promise.
     StreamAfterPromise,
+    /// A standby follows a candidate before its promotion without comparing their WAL.
+    FollowEarlyUnchecked,
     /// Clients are accepted before the probe commit is acknowledged.
     ServeBeforeProbe,
     /// A change of quorum members ignores the old members.

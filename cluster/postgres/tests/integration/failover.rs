@@ -2,15 +2,78 @@
 
 use std::time::Duration;
 
-use conclave_cluster_state::NodeId;
+use conclave_cluster_state::database::DatabaseCommand;
+use conclave_cluster_state::{Command, NodeId};
 use conclave_postgres::coordinator::Role;
 
-use crate::node::{Node, primary_of, start_cluster, wait};
+use crate::node::{Node, primary_of, start_cluster, start_cluster_with_version, wait, wait_until_healthy};
+
+const SEGMENT_BYTES_SQL: &str = "SELECT setting FROM pg_settings WHERE name = 'wal_segment_size'";
+
+#[test]
+fn warm_sessions_run_statements_only_after_the_switchover() {
+    let (_root, [one, two, three]) = start_cluster();
+    wait_until_healthy([&one, &two, &three]);
+    let runtime = one.runtime();
+    let mut sessions = Vec::new();
+    for node in [&two, &three] {
+        runtime.block_on(async {
+            let reading = node.warm_session(&two).await;
+            reading.query("SELECT n FROM t", &[]).await.unwrap_err();
+            let activated_too_early = node.warm_session(&two).await;
+            activated_too_early.batch_execute("").await.unwrap_err();
+
+            let session = node.warm_session(&two).await;
+            let insert = session.prepare("INSERT INTO t VALUES ($1)").await.unwrap();
+            sessions.push((session, insert));
+        });
+    }
+
+    let segment_sql = "SELECT div(pg_current_wal_lsn() - '0/0', 1 << 20)";
+    let segment_before = one.execute(segment_sql).unwrap();
+    switch_over([&one, &two, &three], &two);
+
+    for (row, (session, insert)) in (1_i64..).zip(sessions) {
+        runtime.block_on(session.batch_execute("")).unwrap();
+        runtime.block_on(session.execute(&insert, &[&row])).unwrap();
+    }
+    assert_eq!(one.execute("SELECT n FROM t ORDER BY n").unwrap(), [1, 2]);
+
+    // A switchover on a slow machine continues without a new segment.
+    let mut retries = [&three, &one].into_iter();
+    while one.execute(segment_sql).unwrap() == segment_before {
+        let target = retries.next().expect("no switchover has started a new segment");
+        switch_over([&one, &two, &three], target);
+    }
+}
+
+fn switch_over(nodes: [&Node; 3], target: &Node) {
+    let to = target.consensus.me();
+    let epoch = || target.consensus.state().borrow().database().last_epoch;
+    while primary_of(target) != Some(to) {
+        let before = epoch();
+        let switchover = Command::Database(DatabaseCommand::Switchover { to });
+        target.runtime().block_on(target.consensus.propose(switchover)).unwrap();
+        wait("the start of the switchover", || epoch() > before);
+        wait_until_healthy(nodes);
+    }
+}
 
 #[test]
 fn failover_keeps_acknowledged_commits_and_old_primary_rejoins() {
-    let (_root, [mut one, mut two, mut three]) = start_cluster();
+    let (_root, nodes) = start_cluster();
+    assert_eq!(nodes[0].execute(SEGMENT_BYTES_SQL).unwrap(), [1 << 20]);
+    check_failovers(nodes);
+}
 
+#[test]
+fn a_cluster_that_admits_version_0_4_fails_over_with_large_segments() {
+    let (_root, nodes) = start_cluster_with_version(4);
+    assert_eq!(nodes[0].execute(SEGMENT_BYTES_SQL).unwrap(), [16 << 20]);
+    check_failovers(nodes);
+}
+
+fn check_failovers([mut one, mut two, mut three]: [Node; 3]) {
     let mut acknowledged = Vec::new();
     let put = |node: &Node, n: i64| node.execute(&format!("INSERT INTO t VALUES ({n}) RETURNING n")).is_ok();
     for n in 0..50 {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use conclave_cluster_state::settings::CLUSTER_VERSION;
 use conclave_cluster_state::{NodeId, NodePorts};
 use conclave_consensus::{
     AdminClient, BootstrapOptions, Consensus, JoinOptions, Profile, StartOptions, bootstrap_cluster, identity_dir,
@@ -12,7 +13,7 @@ use conclave_consensus::{
 };
 use conclave_net::{NodeIdentity, ServerTls, bind, serve};
 use conclave_postgres::coordinator::Role;
-use conclave_postgres::{Database, DatabaseOptions, password};
+use conclave_postgres::{Database, DatabaseOptions, SegmentSize, password, warm_session_options};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use nix::sys::signal::{Signal, kill};
@@ -96,6 +97,7 @@ impl Node {
                 account,
                 identity,
                 archive_timeout: None.into(),
+                segment_size: SegmentSize::SMALL,
                 verify_interval: None,
                 disk_wait: conclave_runtime::WaitTimer::default(),
                 proxy,
@@ -160,6 +162,28 @@ impl Node {
         }
     }
 
+    fn proxy_config(&self) -> tokio_postgres::Config {
+        let mut config = tokio_postgres::Config::new();
+        config
+            .host("127.0.0.1")
+            .port(self.ports.proxy)
+            .user(conclave_postgres::USER)
+            .dbname("conclave");
+        config.password(&self.password);
+        config
+    }
+
+    /// Opens a warm session on a standby through this node's proxy.
+    pub(crate) async fn warm_session(&self, standby: &Node) -> tokio_postgres::Client {
+        let mut config = self.proxy_config();
+        config.options(warm_session_options(standby.consensus.me()));
+        let (client, connection) = config.connect(NoTls).await.unwrap();
+        Tasks::new("test").spawn("warm session", async move {
+            let _closed = connection.await;
+        });
+        client
+    }
+
     /// Runs a statement through this node's proxy on a new connection. An error means that the outcome is unknown.
     pub(crate) fn execute(&self, statement: &str) -> Result<Vec<i64>, String> {
         self.execute_within(statement, Duration::from_secs(20))
@@ -167,13 +191,7 @@ impl Node {
 
     pub(crate) fn execute_within(&self, statement: &str, timeout: Duration) -> Result<Vec<i64>, String> {
         self.runtime().block_on(async {
-            let mut config = tokio_postgres::Config::new();
-            config
-                .host("127.0.0.1")
-                .port(self.ports.proxy)
-                .user(conclave_postgres::USER)
-                .dbname("conclave");
-            config.password(&self.password);
+            let config = self.proxy_config();
             let (client, connection) = config.connect(NoTls).await.map_err(|error| error.to_string())?;
             let connection = tokio::task::unconstrained(connection);
             let work = async {
@@ -234,7 +252,7 @@ fn name(number: usize) -> String {
     format!("node{number}")
 }
 
-fn bootstrap_node(root: &Path) -> Node {
+fn bootstrap_node(root: &Path, cluster_version: u32) -> Node {
     let dir = root.join(name(1));
     let ports = Ports::free();
     let options = BootstrapOptions {
@@ -242,7 +260,7 @@ fn bootstrap_node(root: &Path) -> Node {
         node_name: name(1),
         address: "127.0.0.1".into(),
         ports: ports.to_node_ports(),
-        settings: std::collections::BTreeMap::new(),
+        settings: [CLUSTER_VERSION.entry(&cluster_version)].into(),
     };
     bootstrap_cluster(&options).unwrap();
     Node::start(dir, ports)
@@ -291,6 +309,11 @@ pub(crate) fn primary_of(node: &Node) -> Option<NodeId> {
 
 /// Starts three nodes and creates the table `t`. The first node is the primary.
 pub(crate) fn start_cluster() -> (TempDir, [Node; 3]) {
+    start_cluster_with_version(conclave_types::CLUSTER_VERSION)
+}
+
+/// A cluster of version 4 has WAL segments of 16 MiB.
+pub(crate) fn start_cluster_with_version(cluster_version: u32) -> (TempDir, [Node; 3]) {
     let log = std::env::var("CONCLAVE_LOG").unwrap_or_else(|_| "warn,openraft=off".into());
     let _already_set = tracing_subscriber::fmt()
         .with_env_filter(log)
@@ -298,7 +321,7 @@ pub(crate) fn start_cluster() -> (TempDir, [Node; 3]) {
         .try_init();
     let root = tempfile::Builder::new().prefix("cpg").tempdir().unwrap();
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-    let one = bootstrap_node(root.path());
+    let one = bootstrap_node(root.path(), cluster_version);
     wait("the manager's role", || {
         one.runtime().block_on(one.database.set_up_manager_role()).is_ok()
     });

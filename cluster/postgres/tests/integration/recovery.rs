@@ -6,7 +6,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::Mode;
 
-use crate::node::{Node, start_cluster, wait};
+use crate::node::{Node, start_cluster, start_cluster_with_version, wait};
 
 /// Long enough for the driver to check a standby that makes no progress several times.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
@@ -85,7 +85,17 @@ fn standby_is_not_cloned_during_a_long_recovery() {
 
 #[test]
 fn standby_whose_recovery_needs_removed_wal_is_cloned() {
-    let (_root, [primary, _other, mut standby]) = start_cluster();
+    check_clone_after_removed_wal(conclave_types::CLUSTER_VERSION);
+}
+
+#[test]
+#[ignore = "extended suite `full`; the test above covers small segments"]
+fn standby_with_large_segments_is_cloned() {
+    check_clone_after_removed_wal(4);
+}
+
+fn check_clone_after_removed_wal(cluster_version: u32) {
+    let (_root, [primary, _other, mut standby]) = start_cluster_with_version(cluster_version);
     shut_down(&mut standby);
     let needed_segments = wal_segments(&standby);
     let last_needed = wal_segments(&primary).pop().unwrap();

@@ -10,7 +10,7 @@ use conclave_postgres::{LostWrites, programs_dir, superuser_password};
 use conclave_runtime::account::Account;
 use nix::sys::signal::{Signal, kill};
 
-use crate::node::{Node, primary_of, start_cluster, wait, wait_until_healthy};
+use crate::node::{Node, primary_of, start_cluster, start_cluster_with_version, wait, wait_until_healthy};
 
 /// Stops the manager and all processes of the server without a checkpoint.
 fn power_off(node: &mut Node) {
@@ -129,8 +129,18 @@ fn standbys_that_are_ahead_depose_a_running_primary() {
 
 #[test]
 fn a_late_third_node_keeps_and_reports_lost_writes() {
+    check_lost_writes(conclave_types::CLUSTER_VERSION);
+}
+
+#[test]
+#[ignore = "extended suite `full`; the test above covers small segments"]
+fn lost_writes_with_large_segments_are_kept() {
+    check_lost_writes(4);
+}
+
+fn check_lost_writes(cluster_version: u32) {
     const LOST_ROW: i64 = 424_242;
-    let (root, [mut one, mut two, mut three]) = start_cluster();
+    let (root, [mut one, mut two, mut three]) = start_cluster_with_version(cluster_version);
     insert(&one, 1);
     pause_failover(&one);
     power_off(&mut two);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use conclave_chaos_tests::{TestCluster, wait_for};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
-const SEGMENT_BYTES: u64 = 16 << 20;
+const SEGMENT_BYTES: u64 = 1 << 20;
 /// Number of WAL segments that are written while a standby is down.
 const SEGMENTS: u64 = 30;
 /// Maximum number of retained segments: those kept for standbys, those that a checkpoint needs, and the current one.
@@ -25,17 +25,17 @@ async fn dead_standby_does_not_fill_the_disk_and_is_recloned() {
     let default_limit = test.database(1).run("SHOW max_slot_wal_keep_size").await.unwrap();
     assert_eq!(default_limit, ["2GB"], "there must be a default limit");
     for (name, value) in [
-        ("wal_keep_size", "64MB"),
-        ("max_slot_wal_keep_size", "64MB"),
-        ("max_wal_size", "128MB"),
-        ("min_wal_size", "32MB"),
+        ("wal_keep_size", "4MB"),
+        ("max_slot_wal_keep_size", "4MB"),
+        ("max_wal_size", "8MB"),
+        ("min_wal_size", "2MB"),
     ] {
         test.conclave(1, &["cluster", "settings", "set", name, value])
             .unwrap_or_else(|error| test.fail(&error));
     }
     let is_applied = || async {
         let value_rows = test.database(1).run("SHOW max_slot_wal_keep_size").await.ok()?;
-        (value_rows == ["64MB"]).then_some(())
+        (value_rows == ["4MB"]).then_some(())
     };
     wait_for("the settings", TIMEOUT, is_applied).await;
     let status = test.client(1).get_status("/v1/cluster/status").await.unwrap();

@@ -169,8 +169,8 @@ async fn assert_lagging_standby_is_reported(test: &TestCluster) {
     let mut frozen = FrozenProcesses::default();
     frozen.freeze(Process::running(sender.parse().unwrap()).unwrap());
     for _ in 0..6 {
-        let next_segment = "INSERT INTO treasure VALUES (0); SELECT pg_switch_wal()";
-        database.run(next_segment).await.unwrap();
+        let write_wal = "SELECT pg_logical_emit_message(true, 'test', repeat('x', 12 << 20))";
+        database.run(write_wal).await.unwrap();
     }
     let cause = test.wait_for_cause(1, "replication_lag").await;
     assert!(cause["why"].as_str().unwrap().contains("node3 is"), "{cause}");
