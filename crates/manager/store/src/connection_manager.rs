@@ -13,11 +13,11 @@ use deadpool_postgres::ClientWrapper;
 use parking_lot::Mutex;
 use tokio_postgres::NoTls;
 
+use crate::StoreError;
 use crate::connection_checks::ConnectionChecks;
 use crate::connector::{Connector, describe_error};
 use crate::identity::{IdentityGuard, check_connection};
 use crate::warm_sessions::{WarmSessions, activate};
-use crate::{StoreError, request_transaction};
 
 /// Planner settings for each session. A cached plan may have been created for a table of ten rows that now has a
 /// million. The settings therefore favor indexes even where a sequential scan is cheaper, and plans expire; see
@@ -39,8 +39,8 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 const THROTTLE_DELAY: Duration = Duration::from_millis(4);
 /// An attempt that takes longer may hang, so it no longer holds back others.
 const SLOW_ATTEMPT: FailureTimeout = FailureTimeout::from_millis(500);
-/// For this long after a promotion, only write requests open connections. Other callers share the warm session.
-const WARM_SESSION_PERIOD: Duration = Duration::from_millis(200);
+/// For this long after a promotion, callers share the warm session, which is free again sooner than a new one is ready.
+const WARM_SESSION_PERIOD: Duration = Duration::from_millis(150);
 
 pub(crate) type Pool = managed::Pool<ConnectionManager>;
 pub(crate) type Object = managed::Object<ConnectionManager>;
@@ -77,7 +77,7 @@ impl<'a> Opening<'a> {
     fn begin(shared: &'a Mutex<Counts>, now: Instant) -> Option<Self> {
         let mut counts = shared.lock();
         let has_warm_session = counts.open > 0 && counts.activated_at.is_some_and(|at| now < at + WARM_SESSION_PERIOD);
-        if has_warm_session && !request_transaction::is_active() {
+        if has_warm_session {
             return None;
         }
         let is_recent = |started: &&Instant| now.saturating_duration_since(**started) < SLOW_ATTEMPT.get();

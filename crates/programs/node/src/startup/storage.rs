@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use super::Startup;
 use super::control_plane::ControlPlane;
 use crate::backup::{BackupParts, Backups};
+use crate::database::configure_store;
 use crate::database_identity::{DatabaseGuard, Verification, start_renewal};
 use crate::messaging::Messaging;
 use crate::outages::OutageRecorder;
@@ -69,6 +70,9 @@ impl Storage {
         let store = open_store(startup, control_plane, &write_pause, &guard)?;
         let schema = start_schema_migrations(startup, control_plane, &store, &files, &guard)?;
         start_renewal(&guard, consensus.clone(), store.clone(), &schema, services);
+        if database.managed().is_some() {
+            crate::warm_sessions::start(consensus, &store, &schema, services);
+        }
         retention::start(&startup.settings, &store, &schema, services);
 
         let backup_parts = BackupParts {
@@ -131,7 +135,8 @@ fn open_store(
         timeout: STORE_TIMEOUT,
         pause: write_pause.clone(),
     };
-    let store = Store::open_for_node(&options, &config.node.name)?.with_guard(guard.clone())?;
+    let store = Store::open_for_node(&options, &config.node.name)?;
+    let store = configure_store(store, config)?.with_guard(guard.clone())?;
     if let Some(managed) = control_plane.database.managed() {
         let notifying = notify_when_store_idle(
             store.clone(),
