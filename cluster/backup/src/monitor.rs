@@ -1,27 +1,31 @@
 //! Compares the target's contents with the primary's WAL, and records the recovery point for all nodes.
 
+mod external;
+
+use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::backup::BackupProgress;
+use conclave_cluster_state::backup::{BackupProgress, RecoveryPoint};
 use conclave_cluster_state::database::Lsn;
 use conclave_cluster_state::settings::BACKUP_PROGRESS;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock};
 use conclave_status::details::{BackupDetails, WalArchiveDetails};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_postgres::Client;
 
-use crate::recovery_point::{Candidates, Coverage};
+use crate::idle_period::IdlePeriod;
+use crate::recovery_point::Coverage;
 use crate::schedule::{is_in_future, max_backup_age};
-use crate::session::{commit_marker, connect};
+use crate::segment_closer::{MAX_MARKER_INTERVAL, Markers};
 use crate::state::StateStatus;
 use crate::target_check::CheckedTarget;
 use crate::{ArchiveOptions, BackupError, BackupRepository, Manifest, RepositoryContents, UnusableReason};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum interval between two candidates for the recovery point.
-const MAX_MARKER_INTERVAL: Duration = Duration::from_secs(5);
+/// After a listing, the monitor pauses for this multiple of its duration. A busy cluster has many segments.
+const LISTING_PAUSE_FACTOR: u32 = 4;
 /// Maximum interval between two listings of the target. Each archived segment causes one too.
 const MAX_LISTING_INTERVAL: Duration = Duration::from_secs(60);
 /// The recovery point is late when it is older than this many segment intervals and [`LAG_ALLOWANCE`].
@@ -51,6 +55,7 @@ pub(crate) struct Monitor {
     pub(crate) target: CheckedTarget,
     pub(crate) wal: watch::Receiver<WalArchiveDetails>,
     pub(crate) state: watch::Receiver<StateStatus>,
+    pub(crate) markers: Arc<Mutex<Markers>>,
     pub(crate) status: watch::Sender<BackupStatus>,
 }
 
@@ -58,9 +63,9 @@ pub(crate) struct Monitor {
 #[derive(Default)]
 struct Term {
     epoch: u64,
-    client: Option<Client>,
-    candidates: Candidates,
-    marked_at: Option<Instant>,
+    /// The idle period that the target has.
+    idle: Option<IdlePeriod>,
+    paused_until: Option<Instant>,
     /// The time of the last listing, and the end of the archived WAL then, if archiving worked.
     listed: Option<(Instant, Option<Lsn>)>,
 }
@@ -73,7 +78,7 @@ struct MonitorJob {
 impl Work for MonitorJob {
     async fn round(&mut self) -> RoundResult {
         let options = &self.monitor.options;
-        let system_id = options.consensus.state().borrow().database().system_id.clone();
+        let system_id = options.system_id();
         let Some((system_id, epoch)) = system_id.zip(options.database.serving_epoch()) else {
             return Ok(Round::NotDue);
         };
@@ -83,7 +88,7 @@ impl Work for MonitorJob {
                 ..Term::default()
             };
         }
-        // A marker or a listing that fails stays due, so the next round repeats it.
+        // A listing that fails stays due, so the next round repeats it.
         self.monitor.update(&system_id, &mut self.term).await?;
         Ok(Round::Done)
     }
@@ -115,18 +120,13 @@ impl Monitor {
     }
 
     async fn update(&self, system_id: &str, term: &mut Term) -> Result<(), BackupError> {
+        if self.options.database.is_external() {
+            return self.update_external(system_id, term).await;
+        }
         let interval = self.options.interval;
-        if term
-            .marked_at
-            .is_none_or(|at| at.elapsed() >= interval.min(MAX_MARKER_INTERVAL))
-        {
-            let client = match term.client.take() {
-                Some(client) => client,
-                None => connect(self.options.database.local()).await?,
-            };
-            term.candidates.push(commit_marker(&client).await?);
-            term.client = Some(client);
-            term.marked_at = Some(Instant::now());
+        let started = Instant::now();
+        if term.paused_until.is_some_and(|until| started < until) {
+            return Ok(());
         }
         // The target check reports a target that cannot be used.
         let Ok(Some(repository)) = self.target.current() else {
@@ -140,7 +140,9 @@ impl Monitor {
         };
         let is_current = |(at, then): (Instant, Option<Lsn>)| then == archived_until && at.elapsed() < max_age;
         if !term.listed.is_some_and(is_current) {
-            self.inspect(&repository, system_id, &wal, &mut term.candidates).await?;
+            self.inspect(&repository, system_id, &wal, term).await?;
+            let pause = started.elapsed() * LISTING_PAUSE_FACTOR;
+            term.paused_until = Some(Instant::now() + pause.min(max_age));
             term.listed = Some((Instant::now(), archived_until));
         }
         Ok(())
@@ -151,7 +153,7 @@ impl Monitor {
         repository: &BackupRepository,
         system_id: &str,
         wal: &WalArchiveDetails,
-        candidates: &mut Candidates,
+        term: &mut Term,
     ) -> Result<(), BackupError> {
         let mut contents = repository.base_backups(system_id).await?;
         let mut status = self.describe(&contents);
@@ -173,6 +175,7 @@ impl Monitor {
         if let Some(newest) = &newest {
             repository.add_segments_from(newest, &mut contents).await?;
         }
+        self.store_idle_period(repository, system_id, wal, term).await;
         let lacks_keys = (self.options.lacks_keys)().await?;
         let coverage = Coverage {
             inventory: &contents.inventory,
@@ -190,19 +193,72 @@ impl Monitor {
 
         let recorded = self.options.consensus.state().borrow().backup_progress();
         let previous = recorded.as_ref().and_then(|recorded| recorded.recovery_point);
-        let max_lag = self.options.interval * LATE_INTERVALS + LAG_ALLOWANCE * conclave_runtime::timeout_scale();
         let current = BackupProgress {
             target_id: repository.id().unwrap_or_default().to_owned(),
             system_id: system_id.to_owned(),
             backup_created_at: newest.map(|backup| backup.ended_at),
-            recovery_point: candidates.latest(&coverage, previous),
+            recovery_point: self.recovery_point(&coverage, previous, term),
             archived_until: wal.archived_until,
-            max_lag_seconds: max_lag.as_secs().cast_signed(),
+            max_lag_seconds: self.max_lag_seconds(),
         };
         if recorded.as_ref() != Some(&current) && self.options.database.serving_epoch().is_some() {
             self.options.consensus.propose(BACKUP_PROGRESS.put(&current)).await?;
         }
         Ok(())
+    }
+
+    /// Stores the latest idle period, once the WAL is archived up to its start.
+    async fn store_idle_period(
+        &self,
+        repository: &BackupRepository,
+        system_id: &str,
+        wal: &WalArchiveDetails,
+        term: &mut Term,
+    ) {
+        let latest = {
+            let markers = self.markers.lock();
+            markers.idle.filter(|_| markers.epoch == term.epoch)
+        };
+        let Some(period) = latest.filter(|period| period.start.lsn <= wal.archived_until && latest != term.idle) else {
+            return;
+        };
+        let storing = async {
+            repository.claim(system_id, &(self.options.owner)()).await?;
+            repository.put_idle_period(system_id, wal.timeline, period).await
+        };
+        match storing.await {
+            Ok(()) => term.idle = Some(period),
+            // The WAL archiver reports the error if it affects segments too.
+            Err(error) => {
+                tracing::warn!(%error, "failed to record that the cluster is idle; archiving a WAL segment instead");
+                let mut markers = self.markers.lock();
+                markers.idle = None;
+                markers.needs_segment = true;
+            }
+        }
+    }
+
+    fn recovery_point(
+        &self,
+        coverage: &Coverage<'_>,
+        previous: Option<RecoveryPoint>,
+        term: &Term,
+    ) -> Option<RecoveryPoint> {
+        let mut markers = self.markers.lock();
+        // The markers of an earlier epoch may be on another timeline.
+        if markers.epoch != term.epoch {
+            return previous;
+        }
+        let mut point = markers.candidates.latest(coverage, previous)?;
+        if let Some(period) = term.idle.filter(|period| period.start == point) {
+            point.time = period.end.time;
+        }
+        Some(point)
+    }
+
+    fn max_lag_seconds(&self) -> i64 {
+        let max_lag = self.options.interval * LATE_INTERVALS + LAG_ALLOWANCE * conclave_runtime::timeout_scale();
+        max_lag.as_secs().cast_signed()
     }
 
     fn describe(&self, contents: &RepositoryContents) -> BackupStatus {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use conclave_cluster_state::database::Lsn;
 
 use crate::manifest::Manifest;
-use crate::wal::{History, SEGMENT_BYTES, Segment};
+use crate::wal::{History, Segment};
 use crate::{BackupError, TimelineRange};
 
 /// The recovery target of a restore.
@@ -98,7 +98,7 @@ impl Inventory {
 
     /// Returns the position up to which a backup can be restored along a timeline.
     pub(crate) fn restorable_until(&self, backup: &Manifest, history: &History) -> Lsn {
-        let run = history.last_contiguous(&self.segments, backup.start_lsn.0 / SEGMENT_BYTES);
+        let run = history.last_contiguous(&self.segments, backup.first_segment().number);
         run.map_or(backup.end_lsn, |last| last.end().max(backup.end_lsn))
     }
 
@@ -221,7 +221,8 @@ impl Inventory {
             || self.timeline_for_target(backup, target),
             |timeline| self.history(timeline),
         );
-        let first = backup.start_lsn.0 / SEGMENT_BYTES;
+        let size = backup.segment_size;
+        let first = backup.first_segment().number;
         let run = history.last_contiguous(&self.segments, first);
         let until = self.restorable_until(backup, &history);
         // WAL after a gap is unusable. Only recovery can tell whether a time is before the gap.
@@ -231,7 +232,7 @@ impl Inventory {
             Target::Time(_) => false,
             Target::Lsn(lsn) => lsn > until,
         };
-        let first_missing = history.segment(until.0 / SEGMENT_BYTES);
+        let first_missing = history.segment(size.number_at(until), size);
         if is_missing {
             return Err(BackupError::MissingWal {
                 from: until,
@@ -240,14 +241,14 @@ impl Inventory {
             });
         }
         let last = match target {
-            Target::Lsn(lsn) => run.map(|run| run.number.min(lsn.0 / SEGMENT_BYTES)),
+            Target::Lsn(lsn) => run.map(|run| run.number.min(size.number_at(lsn))),
             _ => run.map(|run| run.number),
         };
         Ok(RestorePlan {
             backup: backup.id.clone(),
             timeline: history.timeline,
             segments: last.map_or_else(Vec::new, |last| {
-                (first..=last).map(|number| history.segment(number)).collect()
+                (first..=last).map(|number| history.segment(number, size)).collect()
             }),
             until,
             gap: has_gap.then_some(first_missing),
@@ -264,7 +265,7 @@ impl Inventory {
         let current = self.current_backup().filter(|_| keep > 0);
         kept.extend(old.extract_if(.., |backup| Some(*backup) == current));
         let old: Vec<String> = old.iter().map(|backup| backup.id.clone()).collect();
-        let Some(needed) = kept.iter().map(|backup| backup.start_lsn.0 / SEGMENT_BYTES).min() else {
+        let Some(needed) = kept.iter().map(|backup| backup.first_segment().number).min() else {
             return (old, Vec::new());
         };
         let segments = self.segments.iter().filter(|segment| segment.number < needed);
@@ -292,7 +293,7 @@ pub(crate) fn next_segment(
     flushed: Lsn,
 ) -> Option<NextSegment> {
     let is_complete_in_history =
-        |segment: &&Segment| history.segment(segment.number) == **segment && segment.end() <= flushed;
+        |segment: &&Segment| history.segment(segment.number, segment.size) == **segment && segment.end() <= flushed;
     let expected = archived.map(|last| last.number + 1);
     let segment = present
         .iter()
@@ -311,13 +312,16 @@ pub(crate) fn next_segment(
 pub(crate) mod tests {
     use super::*;
     use crate::manifest::VERSION;
+    use crate::wal::SegmentSize;
+
+    pub(crate) const SIZE: SegmentSize = SegmentSize::SMALL;
 
     pub(crate) fn at(second: i64) -> jiff::Timestamp {
         jiff::Timestamp::from_second(second).unwrap()
     }
 
     pub(crate) fn lsn(segment: u64, offset: u64) -> Lsn {
-        Lsn(segment * SEGMENT_BYTES + offset)
+        Lsn(segment * SIZE.bytes() + offset)
     }
 
     pub(crate) fn backup(id: &str, timeline: u32, segment: u64, ended: i64) -> (String, Manifest) {
@@ -333,16 +337,21 @@ pub(crate) mod tests {
             timeline,
             start_lsn: lsn(segment, 40),
             end_lsn: lsn(segment, 400),
+            segment_size: SIZE,
             bytes: 1,
             parts: Vec::new(),
         };
         (id.into(), manifest)
     }
 
+    fn segment(timeline: u32, number: u64) -> Segment {
+        Segment::containing(timeline, lsn(number, 0), SIZE)
+    }
+
     pub(crate) fn segments(runs: &[(u32, std::ops::Range<u64>)]) -> BTreeSet<Segment> {
         let of = |(timeline, numbers): &(u32, std::ops::Range<u64>)| {
             let timeline = *timeline;
-            numbers.clone().map(move |number| Segment { number, timeline })
+            numbers.clone().map(move |number| segment(timeline, number))
         };
         runs.iter().flat_map(of).collect()
     }
@@ -414,7 +423,7 @@ pub(crate) mod tests {
     #[test]
     fn a_time_needs_no_wal_after_a_gap_or_of_a_timeline_that_has_none() {
         let mut inventory = inventory();
-        inventory.segments.remove(&Segment { number: 9, timeline: 3 });
+        inventory.segments.remove(&segment(3, 9));
         let plan = inventory.plan(Target::Time(at(301)), None, None).unwrap();
         assert_eq!((plan.until, plan.gap.unwrap().number), (lsn(9, 0), 9));
         inventory.segments = segments(&[(1, 1..7)]);
@@ -429,9 +438,9 @@ pub(crate) mod tests {
         assert!(none.to_string().contains("no backup was completed before"), "{none}");
         let unknown = inventory.plan(Target::Latest, None, Some(99)).unwrap_err();
         assert!(unknown.to_string().contains("no timeline 99"), "{unknown}");
-        inventory.segments.remove(&Segment { number: 9, timeline: 3 });
+        inventory.segments.remove(&segment(3, 9));
         let gap = inventory.plan(Target::Latest, None, None).unwrap_err();
-        assert!(gap.to_string().contains("--to-lsn 0/9000000"), "{gap}");
+        assert!(gap.to_string().contains("--to-lsn 0/900000"), "{gap}");
         assert!(inventory.plan(Target::Lsn(lsn(9, 0)), None, None).is_ok());
         assert!(inventory.plan(Target::Lsn(lsn(9, 1)), None, None).is_err());
         // A backup can be restored without archived WAL.
@@ -484,10 +493,10 @@ pub(crate) mod tests {
         let history = History::parse(3, &format!("1\t{}\tpromoted\n", lsn(6, 99)));
         // Segment 20 is a recycled file.
         let present = segments(&[(1, 4..7), (3, 6..9), (3, 20..21)]);
-        let after = |number| (number > 0).then(|| history.segment(number));
+        let after = |number| (number > 0).then(|| history.segment(number, SIZE));
         let take = |number| next_segment(&history, after(number), &present, lsn(8, 5));
-        assert_eq!(take(0).unwrap().segment, Segment { number: 4, timeline: 1 });
-        assert_eq!(take(5).unwrap().segment, Segment { number: 6, timeline: 3 });
+        assert_eq!(take(0).unwrap().segment, segment(1, 4));
+        assert_eq!(take(5).unwrap().segment, segment(3, 6));
         assert_eq!(take(7), None, "segment 8 is not complete yet");
         let gap = take(1).unwrap();
         assert_eq!((gap.segment.number, gap.lost), (4, Some((2, 3))));

@@ -5,7 +5,7 @@ use conclave_cluster_state::database::Lsn;
 
 use crate::Manifest;
 use crate::plan::Inventory;
-use crate::wal::{History, SEGMENT_BYTES};
+use crate::wal::History;
 
 /// The maximum number of candidates. More accumulate only while nothing is archived.
 const MAX_CANDIDATES: usize = 4096;
@@ -40,11 +40,12 @@ impl Coverage<'_> {
             let has_backups = !self.inventory.backups.is_empty();
             return has_backups.then(|| format!("from the backups to timeline {}", self.history.timeline));
         };
-        let is_missing = |number: &u64| !self.inventory.segments.contains(&self.history.segment(*number));
-        let numbers = backup.start_lsn.0 / SEGMENT_BYTES..self.wal_until.0 / SEGMENT_BYTES;
+        let size = backup.segment_size;
+        let is_missing = |number: &u64| !self.inventory.segments.contains(&self.history.segment(*number, size));
+        let numbers = size.number_at(backup.start_lsn)..size.number_at(self.wal_until);
         let mut missing = numbers.skip_while(|number| !is_missing(number)).take_while(is_missing);
         let first = missing.next()?;
-        let name = |number| self.history.segment(number).name();
+        let name = |number| self.history.segment(number, size).name();
         Some(format!("{} to {}", name(first), name(missing.last().unwrap_or(first))))
     }
 
@@ -96,7 +97,7 @@ mod tests {
 
     use super::*;
     use crate::plan::Target;
-    use crate::plan::tests::{at, backup, lsn};
+    use crate::plan::tests::{SIZE, at, backup, lsn};
     use crate::wal::Segment;
 
     /// The clock advances by ten seconds with each segment.
@@ -116,13 +117,13 @@ mod tests {
         ) {
             let history = History::parse(2, &format!("1\t{}\tpromoted\n", lsn(8, 9)));
             let manifest = |number: &u64| {
-                let Segment { timeline, .. } = history.segment(*number);
+                let Segment { timeline, .. } = history.segment(*number, SIZE);
                 backup(&number.to_string(), timeline, *number, number.cast_signed() * 10 + 1)
             };
             let stored = (1..wal_until).filter(|number| !lost.contains(number));
             let inventory = Inventory {
                 backups: backups.iter().map(manifest).collect(),
-                segments: stored.map(|number| history.segment(number)).collect(),
+                segments: stored.map(|number| history.segment(number, SIZE)).collect(),
                 histories: [(2, history.clone())].into(),
                 ..Inventory::default()
             };
@@ -155,7 +156,7 @@ mod tests {
             let manifest = |number: &u64| backup(&number.to_string(), 1, *number, number.cast_signed() * 10 + 1);
             let inventory = Inventory {
                 backups: backups.iter().map(manifest).collect(),
-                segments: segments.map(|number| history.segment(number)).collect(),
+                segments: segments.map(|number| history.segment(number, SIZE)).collect(),
                 ..Inventory::default()
             };
             let coverage = Coverage {

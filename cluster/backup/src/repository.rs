@@ -7,16 +7,18 @@
 //! SYSTEM_ID/base/ID/data.0000 …     the parts of the backup
 //! SYSTEM_ID/base/ID/manifest.json   marks the backup as complete
 //! SYSTEM_ID/base/ID/verified.json   marks the backup as verified
-//! SYSTEM_ID/wal/SEGMENT.gz          a WAL segment
+//! SYSTEM_ID/wal/SEGMENT.gz          a WAL segment of 16 MiB
+//! SYSTEM_ID/wal/SEGMENT.1MiB.gz     a WAL segment of 1 MiB
 //! SYSTEM_ID/wal/TIMELINE.history
+//! SYSTEM_ID/idle/TIMELINE.json      the last period without changes
 //! SYSTEM_ID/state/NAME              a record of files and Consul keys, or of their changes
 //! SYSTEM_ID/keys/NAME               the rest of the cluster state, encrypted
 //! SYSTEM_ID/chunks/XX/HASH          a chunk of file contents, gzipped
 //! ```
 //!
-//! Objects other than `target.json`, `owner.json`, `verified.json` and those in `keys` are immutable. They are written
-//! with a conditional put, so the object store itself rejects an overwrite. Only a damaged chunk is replaced. In an
-//! encrypted target, every object except `target.json` is encrypted.
+//! Objects other than `target.json`, `owner.json`, `verified.json` and those in `keys` and `idle` are immutable. They
+//! are written with a conditional put, so the object store itself rejects an overwrite. Only a damaged chunk is
+//! replaced. In an encrypted target, every object except `target.json` is encrypted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -33,7 +35,7 @@ use crate::passphrase::Passphrase;
 use crate::plan::Inventory;
 use crate::storage::{Object, Storage};
 use crate::target::TARGET_FILE;
-use crate::wal::{History, SEGMENT_BYTES, Segment, history_name, parse_history_name};
+use crate::wal::{History, Segment, history_name, parse_history_name};
 use crate::{BackupError, TimelineRange};
 
 /// An open backup repository, which [`crate::BackupTarget`] returns. Cheap to clone.
@@ -224,6 +226,11 @@ impl BackupRepository {
     pub async fn contents(&self, system_id: &str) -> Result<RepositoryContents, BackupError> {
         let mut contents = self.base_backups(system_id).await?;
         contents.inventory.ranges = self.timeline_ranges(system_id).await?;
+        for (timeline, range) in &mut contents.inventory.ranges {
+            if let Some(period) = self.idle_period(system_id, *timeline).await? {
+                range.until = range.until.max(period.end.time);
+            }
+        }
         // Releases 1 and 2 archived no files.
         for backup in contents.inventory.backups.values() {
             let range = TimelineRange {
@@ -235,7 +242,7 @@ impl BackupRepository {
         }
         let detached = self.detached_timelines(system_id).await?;
         for Object { name, bytes, modified } in self.list(&format!("{system_id}/wal")).await? {
-            if let Some(segment) = name.strip_suffix(".gz").and_then(Segment::parse) {
+            if let Some(segment) = Segment::parse_object_name(&name) {
                 contents.inventory.segments.insert(segment);
                 contents.archive_bytes += bytes;
                 contents.archived_at = contents.archived_at.max(Some(modified));
@@ -254,11 +261,11 @@ impl BackupRepository {
         contents: &mut RepositoryContents,
     ) -> Result<(), BackupError> {
         // The name without its extension sorts just before the object.
-        let first = Segment::containing(backup.timeline, backup.start_lsn).name();
+        let first = backup.first_segment().name();
         let objects = self.storage.list(&format!("{}/wal", backup.system_id), &first).await?;
         let segments = objects
             .iter()
-            .filter_map(|object| Segment::parse(object.name.strip_suffix(".gz")?));
+            .filter_map(|object| Segment::parse_object_name(&object.name));
         contents.inventory.segments.extend(segments);
         Ok(())
     }
@@ -333,7 +340,7 @@ impl BackupRepository {
     /// [`BackupError::Conflict`] if the contents differ, or an error from the object store.
     #[tracing::instrument(name = "upload_wal_segment", skip_all, fields(segment = %segment.name()))]
     pub async fn put_segment(&self, system_id: &str, segment: Segment, content: Bytes) -> Result<(), BackupError> {
-        let name = format!("{system_id}/wal/{}.gz", segment.name());
+        let name = format!("{system_id}/wal/{}", segment.object_name());
         let plain = content.clone();
         let compressed = run_blocking(move || gzip(&content)).await;
         let compressed = compressed.map_err(BackupError::file("compress", &name))?;
@@ -352,12 +359,12 @@ impl BackupRepository {
     /// # Errors
     /// Fails if the segment is missing or damaged.
     pub async fn segment(&self, system_id: &str, segment: Segment) -> Result<Bytes, BackupError> {
-        let name = format!("{system_id}/wal/{}.gz", segment.name());
+        let name = format!("{system_id}/wal/{}", segment.object_name());
         let stored = self.get_required(&name).await?;
-        let plain = run_blocking(move || gunzip(&stored, SEGMENT_BYTES + 1)).await;
+        let plain = run_blocking(move || gunzip(&stored, segment.size.bytes() + 1)).await;
         let damaged = |reason: String| BackupError::Damaged { what: name, reason };
         match plain {
-            Ok(plain) if plain.len() as u64 == SEGMENT_BYTES => Ok(plain.into()),
+            Ok(plain) if plain.len() as u64 == segment.size.bytes() => Ok(plain.into()),
             Ok(plain) => Err(damaged(format!("it has {} bytes", plain.len()))),
             Err(error) => Err(damaged(error.to_string())),
         }
@@ -431,7 +438,7 @@ impl BackupRepository {
     }
 
     pub(crate) async fn remove_segment(&self, system_id: &str, segment: Segment) -> Result<(), BackupError> {
-        self.remove(&format!("{system_id}/wal/{}.gz", segment.name())).await
+        self.remove(&format!("{system_id}/wal/{}", segment.object_name())).await
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::backup::RecoveryPoint;
 use conclave_cluster_state::database::Lsn;
-use conclave_postgres::LocalServer;
+use conclave_postgres::{LocalServer, SegmentSize};
 use conclave_runtime::Tasks;
 use jiff::Timestamp;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
@@ -51,6 +51,22 @@ pub(crate) async fn query<T>(
     let result = tokio::time::timeout(QUERY_TIMEOUT, response).await;
     let result = result.map_err(|_| BackupError::Timeout(action))?;
     result.map_err(BackupError::query(action))
+}
+
+pub(crate) async fn segment_size(database: &Client) -> Result<SegmentSize, BackupError> {
+    let sql = "SELECT bytes_per_wal_segment::bigint FROM pg_control_init()";
+    let row = query("read the WAL segment size", database.query_typed_one(sql, &[])).await?;
+    SegmentSize::try_from(row.get::<_, i64>(0).unsigned_abs()).map_err(BackupError::other)
+}
+
+/// Returns the end of the WAL, and a recent time after which that WAL has a heartbeat's commit.
+pub(crate) async fn current_point(database: &Client) -> Result<RecoveryPoint, BackupError> {
+    let sql = "SELECT floor(extract(epoch FROM clock_timestamp()) - 1.2)::bigint, pg_current_wal_insert_lsn()::text";
+    let row = query("read the current WAL position", database.query_typed_one(sql, &[])).await?;
+    Ok(RecoveryPoint {
+        time: Timestamp::from_second(row.get(0)).map_err(BackupError::other)?,
+        lsn: parse_lsn(row.get(1))?,
+    })
 }
 
 /// Commits an empty transaction. Returns a time before the commit and a position after it. A restore can reach that

@@ -6,13 +6,13 @@ use conclave_cluster_state::database::Lsn;
 use conclave_status::details::WalArchiveDetails;
 use tokio::sync::watch;
 
-use crate::session::{commit_marker, connect, parse_lsn, query};
+use crate::session::{commit_marker, connect, parse_lsn, query, segment_size};
 use crate::state::StateStatus;
-use crate::wal::SEGMENT_BYTES;
 use crate::{ArchiveOptions, BackupError, CheckedTarget};
 
 /// The maximum delay of a stop, which a slow or unreachable target causes.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A handle with which a stopping node completes its archive.
 #[derive(Clone)]
@@ -43,18 +43,21 @@ impl ShutdownFlush {
     }
 
     async fn flush(&self) -> Result<(), BackupError> {
-        const POLL_INTERVAL: Duration = Duration::from_millis(25);
-        let system_id = self.options.consensus.state().borrow().database().system_id.clone();
+        let system_id = self.options.system_id();
         let Some(system_id) = system_id else { return Ok(()) };
         let repository = self.target.repository().await?;
         repository.check_owner(&system_id, &(self.options.owner)()).await?;
 
-        let client = connect(self.options.database.local()).await?;
+        let Some(database) = self.options.database.managed() else {
+            return self.flush_state().await;
+        };
+        let client = connect(database.local()).await?;
         // A restore can reach a time only if a commit follows it.
         commit_marker(&client).await?;
         let switching = client.query_one("SELECT pg_switch_wal()::text", &[]);
         let row = query("complete the WAL segment", switching).await?;
-        let end = Lsn(parse_lsn(row.get(0))?.0.next_multiple_of(SEGMENT_BYTES));
+        let size = segment_size(&client).await?;
+        let end = Lsn(parse_lsn(row.get(0))?.0.next_multiple_of(size.bytes()));
         while !self.is_archived(end) {
             if self.options.database.serving_epoch().is_none() {
                 return Err(BackupError::other("this node is no longer the primary"));
@@ -62,6 +65,19 @@ impl ShutdownFlush {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         tracing::info!(until = %end, "archived the last writes before stopping");
+        Ok(())
+    }
+
+    /// Waits for the next sample of the state, which a stopping leader archives at once.
+    async fn flush_state(&self) -> Result<(), BackupError> {
+        let now = conclave_runtime::clock::now();
+        while self.state.borrow().complete_at < Some(now) {
+            if self.options.database.serving_epoch().is_none() {
+                return Err(BackupError::other("this node is no longer the leader"));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        tracing::info!(until = %now, "archived the last writes before stopping");
         Ok(())
     }
 

@@ -125,7 +125,7 @@ mod tests {
         inventory.segments = segments(&[(1, 1..5), (2, 2..3)]);
         inventory
             .histories
-            .insert(2, History::parse(2, "1\t0/2000100\trestored\n"));
+            .insert(2, History::parse(2, "1\t0/200100\trestored\n"));
         assert_eq!(newer_timeline(&inventory), Some(2));
     }
 }

@@ -3,10 +3,7 @@
 use std::collections::BTreeSet;
 
 use conclave_cluster_state::database::Lsn;
-
-/// WAL segment size, which is the default of `initdb`.
-pub const SEGMENT_BYTES: u64 = 16 << 20;
-const SEGMENTS_PER_XLOG_ID: u64 = (1 << 32) / SEGMENT_BYTES;
+pub use conclave_postgres::SegmentSize;
 
 /// One segment of one timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -14,48 +11,57 @@ pub struct Segment {
     /// Index in the WAL. Segments are numbered from 0, independently of their timeline.
     pub number: u64,
     pub timeline: u32,
+    pub size: SegmentSize,
 }
 
 impl Segment {
     /// Returns the segment that contains the byte at `lsn`.
-    pub fn containing(timeline: u32, lsn: Lsn) -> Self {
+    pub fn containing(timeline: u32, lsn: Lsn, size: SegmentSize) -> Self {
         Self {
-            number: lsn.0 / SEGMENT_BYTES,
+            number: size.number_at(lsn),
             timeline,
+            size,
         }
     }
 
     /// Parses a file name such as `000000010000000000000003`. Returns `None` for any other name.
-    pub fn parse(name: &str) -> Option<Self> {
-        let is_hex = |c: char| c.is_ascii_digit() || ('A'..='F').contains(&c);
-        if name.len() != 24 || !name.chars().all(is_hex) {
-            return None;
-        }
-        let part = |range: std::ops::Range<usize>| u32::from_str_radix(&name[range], 16).ok();
-        let timeline = part(0..8)?;
-        let high = part(8..16)?;
-        let low = part(16..24)?;
-        (u64::from(low) < SEGMENTS_PER_XLOG_ID).then(|| Self {
-            number: u64::from(high) * SEGMENTS_PER_XLOG_ID + u64::from(low),
-            timeline,
-        })
+    pub fn parse(name: &str, size: SegmentSize) -> Option<Self> {
+        let (timeline, number) = size.parse_file_name(name)?;
+        Some(Self { number, timeline, size })
     }
 
     /// Returns the segment's file name.
     pub fn name(self) -> String {
-        let high = self.number / SEGMENTS_PER_XLOG_ID;
-        let low = self.number % SEGMENTS_PER_XLOG_ID;
-        format!("{:08X}{high:08X}{low:08X}", self.timeline)
+        self.size.file_name(self.timeline, self.number)
+    }
+
+    /// Returns the segment's name in a backup target. It includes any size but 16 MiB, because the meaning of a file
+    /// name depends on the size. Version 0.4 ignores such objects.
+    pub fn object_name(self) -> String {
+        match self.size {
+            SegmentSize::LARGE => format!("{}.gz", self.name()),
+            size => format!("{}.{}MiB.gz", self.name(), size.mebibytes()),
+        }
+    }
+
+    pub(crate) fn parse_object_name(object: &str) -> Option<Self> {
+        let stem = object.strip_suffix(".gz")?;
+        let Some((name, suffix)) = stem.split_once('.') else {
+            return Self::parse(stem, SegmentSize::LARGE);
+        };
+        let mebibytes: u32 = suffix.strip_suffix("MiB")?.parse().ok()?;
+        let size = SegmentSize::try_from(u64::from(mebibytes) << 20).ok()?;
+        Self::parse(name, size)
     }
 
     /// Returns the position of the segment's first byte.
     pub fn start(self) -> Lsn {
-        Lsn(self.number * SEGMENT_BYTES)
+        Lsn(self.number * self.size.bytes())
     }
 
     /// Returns the position of the first byte after the segment.
     pub fn end(self) -> Lsn {
-        Lsn((self.number + 1) * SEGMENT_BYTES)
+        Lsn((self.number + 1) * self.size.bytes())
     }
 }
 
@@ -114,12 +120,13 @@ impl History {
 
     /// Returns the segment file that holds segment `number` in this history. A segment that contains a fork belongs to
     /// the new timeline, whose file starts with a copy of the old timeline's data.
-    pub fn segment(&self, number: u64) -> Segment {
-        let end = (number + 1) * SEGMENT_BYTES;
+    pub fn segment(&self, number: u64, size: SegmentSize) -> Segment {
+        let end = (number + 1) * size.bytes();
         let fork = self.ancestors.iter().find(|(_, at)| end <= at.0);
         Segment {
             number,
             timeline: fork.map_or(self.timeline, |(timeline, _)| *timeline),
+            size,
         }
     }
 
@@ -134,14 +141,15 @@ impl History {
         segments
             .iter()
             .rev()
-            .find(|segment| self.segment(segment.number) == **segment)
+            .find(|segment| self.segment(segment.number, segment.size) == **segment)
             .copied()
     }
 
     /// Returns the last segment of the contiguous run that starts at `number`, or `None` if that segment is missing.
     pub fn last_contiguous(&self, segments: &BTreeSet<Segment>, number: u64) -> Option<Segment> {
+        let size = segments.first()?.size;
         (number..)
-            .map(|number| self.segment(number))
+            .map(|number| self.segment(number, size))
             .take_while(|segment| segments.contains(segment))
             .last()
     }
@@ -155,9 +163,9 @@ mod tests {
 
     #[test]
     fn segments_are_named_as_postgresql_names_them() {
-        let segment = Segment::containing(7, Lsn(0x1_0300_0000));
+        let segment = Segment::containing(7, Lsn(0x1_0300_0000), SegmentSize::LARGE);
         assert_eq!(segment.name(), "000000070000000100000003");
-        assert_eq!(Segment::parse(&segment.name()), Some(segment));
+        assert_eq!(Segment::parse(&segment.name(), segment.size), Some(segment));
         assert_eq!(segment.start(), Lsn(0x1_0300_0000));
         assert_eq!(segment.end(), Lsn(0x1_0400_0000));
         for other in [
@@ -166,9 +174,22 @@ mod tests {
             "0000000700000001000001FF",
             "00000007000000010000000g",
         ] {
-            assert_eq!(Segment::parse(other), None, "{other}");
+            assert_eq!(Segment::parse(other, segment.size), None, "{other}");
         }
         assert_eq!(parse_history_name(&history_name(18)), Some(18));
+    }
+
+    #[test]
+    fn an_object_name_has_the_segment_size() {
+        let cases = [
+            (SegmentSize::LARGE, "000000070000000100000013.gz"),
+            (SegmentSize::SMALL, "000000070000000100000130.1MiB.gz"),
+        ];
+        for (size, name) in cases {
+            let segment = Segment::containing(7, Lsn(0x1_1300_0000), size);
+            assert_eq!(segment.object_name(), name);
+            assert_eq!(Segment::parse_object_name(name), Some(segment));
+        }
     }
 
     #[test]
@@ -178,7 +199,9 @@ mod tests {
             "1\t0/3000000\tno recovery target specified\n\n3\t0/5800000\tpromoted\n",
         );
         assert_eq!(history.ancestors, [(1, Lsn(48 * MIB)), (3, Lsn(88 * MIB))]);
-        let timelines: Vec<u32> = (0..8).map(|number| history.segment(number).timeline).collect();
+        let timelines: Vec<u32> = (0..8)
+            .map(|number| history.segment(number, SegmentSize::LARGE).timeline)
+            .collect();
         // Timeline 1 ends on a segment boundary, and timeline 3 ends in the middle of a segment.
         assert_eq!(timelines, [1, 1, 1, 3, 3, 5, 5, 5]);
         assert!(history.contains(1, Lsn(48 * MIB)) && !history.contains(1, Lsn(49 * MIB)));
@@ -208,6 +231,7 @@ mod tests {
                 Segment {
                     number: number.parse().unwrap(),
                     timeline: timeline.parse().unwrap(),
+                    size: SegmentSize::LARGE,
                 }
             })
             .collect();

@@ -22,17 +22,19 @@ use tokio::sync::watch;
 use tokio_postgres::Client;
 
 use crate::archive_slot::ArchiveSlot;
-use crate::plan::next_segment;
+use crate::plan::{NextSegment, next_segment};
 use crate::repository::run_blocking;
-use crate::session::{connect, parse_lsn, query};
+use crate::session::{connect, parse_lsn, query, segment_size};
 use crate::state::StateArchiver;
 use crate::target_check::CheckedTarget;
-use crate::wal::{History, SEGMENT_BYTES, Segment, history_name};
+use crate::wal::{History, Segment, SegmentSize, history_name};
 use crate::{ArchiveOptions, BackupError, BackupRepository, OwnerNameFn};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a cluster that does not own the repository checks whether it has become the owner.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The segments in this much WAL share one listing, one check of the claim, one flush of the files and one slot update.
+const BATCH_BYTES: u64 = 16 << 20;
 
 /// Starts the task. `files` archives the cluster state before each segment.
 pub(crate) fn start(
@@ -42,7 +44,9 @@ pub(crate) fn start(
     status: watch::Sender<WalArchiveDetails>,
     tasks: &Tasks,
 ) {
-    let database = options.database.clone();
+    let Some(database) = options.database.managed().cloned() else {
+        return;
+    };
     let job = Job::new("WAL archiver")
         .max_age(crate::MAX_UPLOAD_AGE)
         .only_while(database.primary_condition());
@@ -81,7 +85,24 @@ struct TimelineProgress {
     repository: BackupRepository,
     system_id: String,
     history: History,
+    segment_size: SegmentSize,
     archived: Option<Segment>,
+}
+
+impl TimelineProgress {
+    fn next_batch(&self, dir: &Path, discarded_until: Lsn, flushed: Lsn) -> Result<Vec<NextSegment>, BackupError> {
+        let size = self.segment_size;
+        let last_discarded = size.number_at(discarded_until).checked_sub(1);
+        let last_discarded = last_discarded.map(|number| self.history.segment(number, size));
+        let last_handled = self.archived.max(last_discarded);
+        if last_handled.is_some_and(|last| size.number_at(flushed) <= last.number + 1) {
+            return Ok(Vec::new());
+        }
+        let present = list_segments(dir, size)?;
+        let after = |last| next_segment(&self.history, last, &present, flushed);
+        let segments = std::iter::successors(after(last_handled), |next| after(Some(next.segment)));
+        Ok(segments.take(BATCH_BYTES.div_ceil(size.bytes()) as usize).collect())
+    }
 }
 
 impl Work for WalArchiver {
@@ -156,7 +177,7 @@ impl WalArchiver {
             .ok_or(BackupError::Timeout("connecting to the server"))
     }
 
-    /// Archives the next segment, if there is a complete one.
+    /// Archives the next complete segments, if there are any.
     #[tracing::instrument(name = "archive_wal", skip_all, fields(epoch = epoch))]
     async fn archive_next(&mut self, epoch: u64) -> Result<Round, BackupError> {
         self.connect().await?;
@@ -174,33 +195,30 @@ impl WalArchiver {
         let row = query("read the current WAL position", client.query_one(sql, &[])).await?;
         let flushed = parse_lsn(row.get(0))?;
         let dir = self.server.data.join("pg_wal");
-        let present = list_segments(&dir)?;
         let discarded_until = self.files.status().borrow().discarded_until;
-        let last_discarded = (discarded_until.0 / SEGMENT_BYTES).checked_sub(1);
-        let last_discarded = last_discarded.map(|number| progress.history.segment(number));
-        let last_handled = progress.archived.max(last_discarded);
-        let Some(next) = next_segment(&progress.history, last_handled, &present, flushed) else {
+        let batch = progress.next_batch(&dir, discarded_until, flushed)?;
+        let Some(batch_end) = batch.last().map(|last| last.segment.end()) else {
             self.advance_slot().await?;
             return Ok(Round::Done);
         };
-        if self.database.serving_epoch() != Some(epoch) {
-            return Ok(Round::NotDue);
+        let repository = progress.repository.clone();
+        let system_id = progress.system_id.clone();
+        repository.claim(&system_id, &(self.owner)()).await?;
+        self.files.flush(batch_end).await;
+        // Concurrent uploads could leave a gap in the archive after a crash.
+        for next in batch {
+            if self.database.serving_epoch() != Some(epoch) {
+                return Ok(Round::NotDue);
+            }
+            let Some(content) = read_segment(&dir, next.segment).await? else {
+                self.delay = Duration::ZERO;
+                return Ok(Round::More);
+            };
+            repository.put_segment(&system_id, next.segment, content).await?;
+            self.pending_slot_position = Some(next.segment.end());
+            self.archived(next.segment, next.lost);
         }
-        let Some(content) = read_segment(&dir, next.segment).await? else {
-            self.delay = Duration::ZERO;
-            return Ok(Round::More);
-        };
-        progress.repository.claim(&progress.system_id, &(self.owner)()).await?;
-        self.files.flush(next.segment.end()).await;
-        progress
-            .repository
-            .put_segment(&progress.system_id, next.segment, content)
-            .await?;
-        self.pending_slot_position = Some(next.segment.end());
-        let advanced = self.advance_slot().await;
-        self.archived(next.segment, next.lost);
-        advanced?;
-        // Each segment clears an earlier failure, because the recovery point must advance during a long backlog.
+        self.advance_slot().await?;
         self.delay = Duration::ZERO;
         Ok(Round::Done)
     }
@@ -217,7 +235,7 @@ impl WalArchiver {
         let Some(progress) = &mut self.progress else { return };
         progress.archived = Some(segment);
         let lost = lost.map(|(first, last)| {
-            let name = |number| progress.history.segment(number).name();
+            let name = |number| progress.history.segment(number, segment.size).name();
             format!("{} to {}", name(first), name(last))
         });
         if let Some(lost) = &lost {
@@ -231,6 +249,8 @@ impl WalArchiver {
             status.active = true;
             status.timeline = timeline;
             status.archived_until = segment.end();
+            // Each segment clears an earlier failure, because the recovery point must advance during a long backlog.
+            status.trouble = None;
             status.archived_at = Some(clock::now());
         });
     }
@@ -273,6 +293,7 @@ impl WalArchiver {
             repository,
             system_id,
             history,
+            segment_size: segment_size(client).await?,
             archived,
         })
     }
@@ -306,11 +327,11 @@ async fn archive_histories(
     Ok(history)
 }
 
-fn list_segments(dir: &Path) -> Result<BTreeSet<Segment>, BackupError> {
+fn list_segments(dir: &Path, size: SegmentSize) -> Result<BTreeSet<Segment>, BackupError> {
     let mut segments = BTreeSet::new();
     for entry in std::fs::read_dir(dir).map_err(BackupError::file("list", dir))? {
         let name = entry.map_err(BackupError::file("list", dir))?.file_name();
-        segments.extend(name.to_str().and_then(Segment::parse));
+        segments.extend(Segment::parse(&name.to_string_lossy(), size));
     }
     Ok(segments)
 }

@@ -23,7 +23,7 @@ impl RestoreSource {
     pub async fn plan(
         repository: BackupRepository,
         system_id: &str,
-        target: Target,
+        mut target: Target,
         backup: Option<&str>,
         timeline: Option<u32>,
     ) -> Result<Self, BackupError> {
@@ -32,7 +32,15 @@ impl RestoreSource {
             return Err(BackupError::Other(format!("backup {id} cannot be used: {reason}")));
         }
         let inventory = contents.inventory;
-        let plan = inventory.plan(target, backup, timeline)?;
+        let mut plan = inventory.plan(target, backup, timeline)?;
+        if let Target::Time(time) = target
+            && let Some(period) = repository.idle_period(system_id, plan.timeline).await?
+            && period.replaces(time, &plan)
+            && let Ok(earlier) = inventory.plan(Target::Time(period.start.time), backup, Some(plan.timeline))
+        {
+            target = Target::Time(period.start.time);
+            plan = earlier;
+        }
         Ok(Self {
             manifest: inventory.backups[&plan.backup].clone(),
             repository,

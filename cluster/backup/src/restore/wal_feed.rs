@@ -18,16 +18,17 @@ use tokio::process::{ChildStdin, ChildStdout};
 use super::{RestoreOptions, RestoreProgress, RestoreSource, check_space};
 use crate::BackupError;
 use crate::repository::run_blocking;
-use crate::wal::{SEGMENT_BYTES, Segment, parse_history_name};
+use crate::wal::{Segment, parse_history_name};
 
 /// An exit code above 125 aborts the recovery. With another one, PostgreSQL would take the file to be missing.
 pub(super) const RESTORE_COMMAND: &str = "echo %f %p && read -r response || exit 126; test $response = written";
-/// The number of segments that are downloaded ahead of the server. They are held in memory.
-const PREFETCHED_SEGMENTS: usize = 4;
-/// The number of replayed segments that stay in `pg_wal`. The server reads its last record again when it finishes.
-const KEPT_SEGMENTS: u64 = 1;
+/// The amount of WAL that is downloaded ahead of the server. It is held in memory.
+const PREFETCHED_BYTES: u64 = 64 << 20;
+const MAX_DOWNLOADS: u64 = 16;
+/// The amount of replayed WAL that stays in `pg_wal`. The server reads its last record again when it finishes.
+const KEPT_BYTES: u64 = 16 << 20;
 /// Recovery is stopped when less than this is free, because the database has grown since the backup.
-const MIN_FREE_BYTES: u64 = 3 * SEGMENT_BYTES;
+const MIN_FREE_BYTES: u64 = 48 << 20;
 const PAGE_BYTES: usize = 8192;
 
 type Download = TaskHandle<Result<Bytes, BackupError>>;
@@ -94,7 +95,8 @@ impl<'a> WalFeed<'a> {
             return self.history(timeline).await;
         }
         let planned = &self.source.plan.segments;
-        let Some(index) = Segment::parse(name).and_then(|segment| planned.binary_search(&segment).ok()) else {
+        let size = self.source.manifest.segment_size;
+        let Some(index) = Segment::parse(name, size).and_then(|segment| planned.binary_search(&segment).ok()) else {
             return Ok(None);
         };
         self.served = self.served.max(index + 1);
@@ -126,12 +128,13 @@ impl<'a> WalFeed<'a> {
             self.downloads.clear();
         }
         let planned = &self.source.plan.segments;
+        let count = PREFETCHED_BYTES / self.source.manifest.segment_size.bytes();
         let window = planned
             .iter()
             .copied()
             .enumerate()
             .skip(index)
-            .take(PREFETCHED_SEGMENTS);
+            .take(count.clamp(1, MAX_DOWNLOADS) as usize);
         for (next, segment) in window.skip(self.downloads.len()) {
             let repository = self.source.repository.clone();
             let system_id = self.source.system_id().to_owned();
@@ -153,8 +156,8 @@ impl<'a> WalFeed<'a> {
         let directory = self.data.join("pg_wal");
         for entry in directory.read_dir().map_err(BackupError::file("list", &directory))? {
             let entry = entry.map_err(BackupError::file("list", &directory))?;
-            let segment = entry.file_name().to_str().and_then(Segment::parse);
-            if segment.is_some_and(|segment| segment.number + KEPT_SEGMENTS < requested.number)
+            let segment = Segment::parse(&entry.file_name().to_string_lossy(), requested.size);
+            if segment.is_some_and(|segment| segment.end().0 + KEPT_BYTES <= requested.start().0)
                 && let Err(error) = std::fs::remove_file(entry.path())
                 && error.kind() != std::io::ErrorKind::NotFound
             {

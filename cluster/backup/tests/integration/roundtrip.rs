@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conclave_backup::plan::Target;
-use conclave_backup::wal::{SEGMENT_BYTES, Segment};
+use conclave_backup::wal::{Segment, SegmentSize};
 use conclave_backup::{
     BackupError, BackupRepository, CreateOptions, Manifest, Programs, RestoreOptions, RestoreSource, UnusableReason,
     create, prune, recover,
@@ -60,13 +60,14 @@ pub(crate) async fn archive(
     system_id: &str,
     first: u64,
 ) -> BTreeSet<Segment> {
-    let sql = "SELECT pg_walfile_name(pg_switch_wal())";
+    let sql = "SELECT pg_walfile_name(pg_switch_wal()), bytes_per_wal_segment::bigint FROM pg_control_init()";
     let row = client.query_one(sql, &[]).await.unwrap();
-    let last = Segment::parse(row.get(0)).unwrap();
+    let size = SegmentSize::try_from(row.get::<_, i64>(1).unsigned_abs()).unwrap();
+    let last = Segment::parse(row.get(0), size).unwrap();
     let mut archived = BTreeSet::new();
     for entry in std::fs::read_dir(postgres.data_dir().join("pg_wal")).unwrap() {
         let entry = entry.unwrap();
-        let Some(segment) = entry.file_name().to_str().and_then(Segment::parse) else {
+        let Some(segment) = Segment::parse(&entry.file_name().to_string_lossy(), size) else {
             continue;
         };
         if (first..=last.number).contains(&segment.number) {
@@ -174,8 +175,12 @@ async fn start_with_target(dir: &Path) -> (TestPostgres, BackupRepository, PathB
 
 /// Tests backup, archiving, restore and retention against one repository.
 pub(crate) async fn round_trip(section: &BackupSection) {
+    round_trip_with(section, SegmentSize::SMALL).await;
+}
+
+async fn round_trip_with(section: &BackupSection, size: SegmentSize) {
     let dir = temp_dir();
-    let postgres = TestPostgres::start().await;
+    let postgres = TestPostgres::with_segment_size(size.mebibytes()).await;
     let client = client(postgres.port).await;
     let repository = adopt(section, &system_id(&client).await).await;
     client
@@ -215,13 +220,19 @@ pub(crate) async fn round_trip(section: &BackupSection) {
         .await
         .unwrap_err();
     assert!(matches!(late, BackupError::TargetNotReached(_)), "{late}");
-    let far = at(Target::Lsn(Lsn(until.0 + 10 * SEGMENT_BYTES))).await.unwrap_err();
+    let far = at(Target::Lsn(Lsn(until.0 + 10 * manifest.segment_size.bytes())))
+        .await
+        .unwrap_err();
     assert!(matches!(far, BackupError::MissingWal { .. }), "{far}");
+
+    assert_eq!(manifest.segment_size, size);
+    let is_readable_by_0_4 = serde_json::to_value(&manifest).unwrap()["version"] == 1;
+    assert_eq!(is_readable_by_0_4, size == SegmentSize::LARGE);
 
     // Archiving identical content again succeeds. Different content is rejected, and the stored object is unchanged.
     let archived = archive(&client, &repository, &postgres, &manifest.system_id, 0).await;
     let segment = *archived.first().unwrap();
-    let other = Bytes::from(vec![7; usize::try_from(SEGMENT_BYTES).unwrap()]);
+    let other = Bytes::from(vec![7; usize::try_from(manifest.segment_size.bytes()).unwrap()]);
     let conflict = repository
         .put_segment(&manifest.system_id, segment, other.clone())
         .await
@@ -262,7 +273,7 @@ pub(crate) async fn round_trip(section: &BackupSection) {
 #[tokio::test(flavor = "multi_thread")]
 async fn database_is_restored_from_a_private_directory() {
     let dir = temp_dir();
-    round_trip(&directory_section(dir.path())).await;
+    round_trip_with(&directory_section(dir.path()), SegmentSize::LARGE).await;
     crate::encryption::assert_private(&tree(&dir.path().join("backups")));
 }
 
@@ -315,7 +326,7 @@ async fn incomplete_or_damaged_backup_is_rejected() {
     let damaged = *segments.iter().nth_back(1).unwrap();
     let object = target.join(format!("{}/wal/{}.gz", manifest.system_id, damaged.name()));
     std::fs::remove_file(&object).unwrap();
-    let zeros = Bytes::from(vec![0; usize::try_from(SEGMENT_BYTES).unwrap()]);
+    let zeros = Bytes::from(vec![0; usize::try_from(manifest.segment_size.bytes()).unwrap()]);
     repository
         .put_segment(&manifest.system_id, damaged, zeros)
         .await

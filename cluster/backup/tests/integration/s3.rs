@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_backup::BackupTarget;
-use conclave_backup::wal::{SEGMENT_BYTES, Segment};
+use conclave_backup::wal::{Segment, SegmentSize};
 use conclave_config::{BackupSection, S3Section};
 use conclave_net::{CertificateAuthority, HttpsClient, new_key_and_request};
 use conclave_runtime::Tasks;
@@ -244,10 +244,14 @@ async fn the_largest_object_is_uploaded_over_a_slow_link() {
     let s3 = TestS3::start().await;
     let tasks = Tasks::new("test");
     let repository = adopt(&section(start_slow_link(s3.port, &tasks).await, s3.dir.path()), "7").await;
-    let mut content = vec![0; usize::try_from(SEGMENT_BYTES).unwrap()];
+    let mut content = vec![0; usize::try_from(SegmentSize::LARGE.bytes()).unwrap()];
     rand::rngs::StdRng::seed_from_u64(1).fill_bytes(&mut content);
     let content = Bytes::from(content);
-    let segment = Segment { number: 1, timeline: 1 };
+    let segment = Segment {
+        number: 1,
+        timeline: 1,
+        size: SegmentSize::LARGE,
+    };
     repository.put_segment("7", segment, content.clone()).await.unwrap();
     assert!(repository.segment("7", segment).await.unwrap() == content);
 }

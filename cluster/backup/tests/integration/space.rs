@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use conclave_backup::plan::Target;
-use conclave_backup::wal::Segment;
 use conclave_backup::{BackupError, BackupRepository, Manifest, RestoreOptions, RestoreSource, create, recover};
 use conclave_testkit::TestPostgres;
 
@@ -27,7 +26,7 @@ async fn back_up(dir: &Path, segments: u32, bytes: i32) -> (BackupRepository, Ma
         .await
         .unwrap();
     client.batch_execute("SELECT pg_reload_conf()").await.unwrap();
-    let mut first = Segment::containing(1, manifest.start_lsn).number;
+    let mut first = manifest.first_segment().number;
     for _ in 0..segments {
         let sql = "SELECT pg_logical_emit_message(true, 'test', repeat('x', $1))::text";
         client.execute(sql, &[&bytes]).await.unwrap();

@@ -22,7 +22,7 @@ struct VerifyOutput {
 }
 
 /// Runs `conclave backup verify`. That process has its own group, so it also finishes and removes its temporary
-/// database if the drill is interrupted. `recovery_point` dates a backup after which nothing was committed.
+/// database if the drill is interrupted. `recovery_point` dates an archive whose cluster has been idle.
 pub(crate) async fn restore_latest(config_file: &Path, recovery_point: Option<Timestamp>) -> Result<RestoreReport> {
     let started_at = clock::now();
     let started = Instant::now();
@@ -41,7 +41,7 @@ pub(crate) async fn restore_latest(config_file: &Path, recovery_point: Option<Ti
         String::from_utf8_lossy(&output.stderr).trim()
     );
     let verified: VerifyOutput = serde_json::from_slice(&output.stdout)?;
-    let restored_to = verified.last_commit.or(recovery_point);
+    let restored_to = verified.last_commit.max(recovery_point);
     Ok(RestoreReport {
         backup: verified.backup,
         duration_seconds: round(started.elapsed().as_secs_f64()),

@@ -11,6 +11,8 @@ use tokio::process::{Child, Command};
 
 use crate::{SharedFixture, free_port, wait_until};
 
+const DEFAULT_SEGMENT_MEBIBYTES: u64 = 16;
+
 /// A running PostgreSQL server. Dropping this value stops it.
 pub struct TestPostgres {
     /// The server's directory, which is deleted after the server has exited.
@@ -33,6 +35,14 @@ impl TestPostgres {
     /// # Panics
     /// If PostgreSQL is not installed or does not start.
     pub async fn start() -> Self {
+        Self::with_segment_size(DEFAULT_SEGMENT_MEBIBYTES).await
+    }
+
+    /// Like [`Self::start`], with WAL segments of this size.
+    ///
+    /// # Panics
+    /// If PostgreSQL is not installed or does not start.
+    pub async fn with_segment_size(mebibytes: u64) -> Self {
         let dir = tempfile::Builder::new()
             .prefix("conclave-pg")
             .tempdir()
@@ -40,7 +50,7 @@ impl TestPostgres {
         let permissions = std::fs::Permissions::from_mode(0o755);
         std::fs::set_permissions(dir.path(), permissions)
             .expect("failed to make the directory accessible to the server");
-        let base = initialize(dir.path()).await;
+        let base = initialize(dir.path(), mebibytes).await;
         let port = free_port();
         let child = launch(&base, port);
         Self { dir, child, port }
@@ -82,7 +92,7 @@ impl TestPostgres {
 
     /// Starts a server that outlives this test, and returns its port. The PID namespace of the test run stops it.
     pub async fn start_shared(fixture: &SharedFixture) -> u16 {
-        let base = initialize(fixture.dir()).await;
+        let base = initialize(fixture.dir(), DEFAULT_SEGMENT_MEBIBYTES).await;
         let port = free_port();
         drop(launch(&base, port));
         port
@@ -96,7 +106,7 @@ impl Drop for TestPostgres {
 }
 
 /// Runs `initdb` in a subdirectory of `dir` and returns the server's base directory.
-async fn initialize(dir: &Path) -> PathBuf {
+async fn initialize(dir: &Path, segment_mebibytes: u64) -> PathBuf {
     let account = Account::for_children("postgres").expect("failed to look up the postgres user");
     let base = dir.join("pg");
     let bin = bin_dir();
@@ -114,6 +124,7 @@ async fn initialize(dir: &Path) -> PathBuf {
         .arg(&data)
         .arg("--pwfile")
         .arg(&password_file)
+        .arg(format!("--wal-segsize={segment_mebibytes}"))
         .args([
             "--username=conclave",
             "--auth=scram-sha-256",

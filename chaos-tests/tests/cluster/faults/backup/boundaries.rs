@@ -12,18 +12,18 @@ fn without_segment_switches(backups: &BackupDir) -> serde_json::Map<String, Valu
 }
 
 /// Creates a secret, and returns a time after its commit.
-async fn write(test: &TestCluster, node: u8, key: &str) -> String {
+pub(super) async fn write(test: &TestCluster, node: u8, key: &str) -> String {
     test.api(node)
         .send(&format!("PUT /secrets/{key}"), json!({"value": "x"}))
         .await;
     clock::now().to_string()
 }
 
-async fn written(test: &TestCluster) -> Vec<String> {
+pub(super) async fn written(test: &TestCluster) -> Vec<String> {
     test.api(1).column("/secrets?_sort=key", "key").await
 }
 
-async fn restore_in_place(test: &TestCluster, options: &[&str]) -> Value {
+pub(super) async fn restore_in_place(test: &TestCluster, options: &[&str]) -> Value {
     test.stop(1).await;
     wait_for_condition("the exit of the worker", || test.cluster.workers(1).is_empty()).await;
     let restored = run(

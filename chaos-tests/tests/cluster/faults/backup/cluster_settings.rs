@@ -151,7 +151,7 @@ async fn settings_backups_and_the_certificate_change_without_a_restart() {
         "--change-target",
     );
     let database = test.database(1);
-    let has_timeout = || async { (database.run("SHOW archive_timeout").await.ok()? == ["1min"]).then_some(()) };
+    let has_timeout = || async { (database.run("SHOW archive_timeout").await.ok()? == ["1h"]).then_some(()) };
     wait_for("the archive timeout", TIMEOUT, has_timeout).await;
 
     shell(&test, 1, "conclave cluster settings export > exported.yaml");

@@ -25,7 +25,7 @@ async fn recycle_wal(primary: &Client, standbys: &[Client]) -> String {
 async fn standbys_retain_wal_until_it_is_archived() {
     let backups = BackupDir::new();
     let test = TestCluster::three_with(backups.config(json!({"segment_seconds": 5}))).await;
-    run(&test, 1, &["cluster", "settings", "set", "wal_keep_size", "32MB"]);
+    run(&test, 1, &["cluster", "settings", "set", "wal_keep_size", "2MB"]);
     run(&test, 1, &["backup", "create"]);
     let access = DatabaseAccess::new(&test.cluster).await;
     let primary = access.connect_directly(1).await.unwrap();
@@ -38,7 +38,7 @@ async fn standbys_retain_wal_until_it_is_archived() {
     let position = recycle_wal(&primary, &standbys).await;
     let is_released = format!("(SELECT restart_lsn FROM pg_replication_slots) > '{position}'");
     for standby in &standbys {
-        wait_for_sql(standby, "current_setting('wal_keep_size') = '32MB'").await;
+        wait_for_sql(standby, "current_setting('wal_keep_size') = '2MB'").await;
         wait_for_sql(standby, &is_released).await;
     }
 

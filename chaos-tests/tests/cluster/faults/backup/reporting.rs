@@ -91,12 +91,11 @@ async fn damage_to_the_target_shows_in_the_status() {
     run(&test, 1, &["backup", "verify"]);
 
     // A lifecycle rule deletes a segment. A restarted node finds the gap too, and needs no schedule to close it.
+    super::boundaries::write(&test, 1, "before").await;
     wait_for_recovery_point(&test, 1).await;
     let segments = objects_in(&backups, "wal");
-    wait_for_condition("later segments", || {
-        objects_in(&backups, "wal").len() > segments.len() + 1
-    })
-    .await;
+    super::boundaries::write(&test, 1, "after").await;
+    wait_for_recovery_point(&test, 1).await;
     test.stop(1).await;
     std::fs::remove_file(&segments[segments.len() - 2]).unwrap();
     let count_backups = || {

@@ -1,0 +1,45 @@
+//! The record with which the recovery point of an idle cluster advances, although no WAL is archived.
+
+use conclave_cluster_state::backup::RecoveryPoint;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::plan::RestorePlan;
+use crate::{BackupError, BackupRepository};
+
+/// A period in which the files and the keys did not change, and only the health probes wrote to the database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct IdlePeriod {
+    pub(crate) start: RecoveryPoint,
+    pub(crate) end: RecoveryPoint,
+}
+
+impl IdlePeriod {
+    /// Returns whether a restore to `time` must use the start of this period instead. Once the WAL of the period is
+    /// archived, that WAL decides, so a record from a clock that was wrong cannot hide later commits.
+    pub(crate) fn replaces(&self, time: Timestamp, plan: &RestorePlan) -> bool {
+        self.start.time < time && time <= self.end.time && plan.until <= self.end.lsn
+    }
+}
+
+fn object_name(system_id: &str, timeline: u32) -> String {
+    format!("{system_id}/idle/{timeline:08X}.json")
+}
+
+impl BackupRepository {
+    pub(crate) async fn put_idle_period(
+        &self,
+        system_id: &str,
+        timeline: u32,
+        period: IdlePeriod,
+    ) -> Result<(), BackupError> {
+        let text = serde_json::to_vec(&period).map_err(BackupError::other)?;
+        self.put_overwrite(&object_name(system_id, timeline), text.into()).await
+    }
+
+    /// Returns a timeline's last idle period. A damaged record counts as missing, so that it blocks no other restore.
+    pub(crate) async fn idle_period(&self, system_id: &str, timeline: u32) -> Result<Option<IdlePeriod>, BackupError> {
+        let text = self.get_if_intact(&object_name(system_id, timeline)).await?;
+        Ok(text.and_then(|text| serde_json::from_slice(&text).ok()))
+    }
+}
