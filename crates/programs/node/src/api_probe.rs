@@ -48,7 +48,7 @@ impl Work for Prober {
         self.timer.set_waiting(true);
         let store = self.store.clone();
         let shutdown = self.services.shutdown();
-        let request = async move { shutdown.run_until(store.revision()).await };
+        let request = async move { shutdown.run_until(store.ping()).await };
         let response = self.services.spawn(TASK, request).join().await?;
         response.ok_or("the API is stopping")??;
         self.timer.set_waiting(false);

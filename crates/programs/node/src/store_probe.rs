@@ -15,10 +15,11 @@ use crate::stuck_executions::StuckExecutions;
 /// The name of the periodic task.
 pub(crate) const TASK: &str = "store probe";
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// Every fourth probe commits, and so does the first one on each connection. The others are only a round trip.
-const PROBES_PER_COMMIT: u32 = 4;
-const PROBES_PER_EXECUTION_CHECK: u32 = 20;
-const PROBES_PER_CONNECTION: u32 = 60;
+/// Every fourth probe checks that commits work. The others are only a round trip.
+const PROBES_PER_COMMIT_CHECK: u32 = 4;
+const PROBES_PER_DETAILS: u32 = 12;
+const PROBES_PER_EXECUTION_CHECK: u32 = 24;
+const PROBES_PER_CONNECTION: u32 = 72;
 /// A probe that takes longer is abandoned together with its connection.
 const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(10);
 const DETAILS_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
@@ -35,6 +36,12 @@ struct Results {
     has_succeeded: bool,
     has_last_failed: bool,
     details: StoreDetails,
+}
+
+impl Results {
+    fn has_last_succeeded(&self) -> bool {
+        self.has_succeeded && !self.has_last_failed
+    }
 }
 
 /// The running probe. Cheap to clone.
@@ -161,9 +168,14 @@ impl ProbeTask {
                 self.store.probe_session().await?
             }
         };
-        if self.probes.is_multiple_of(PROBES_PER_COMMIT) {
-            session.echo(conclave_net::FULL_SIZE_PROBE_BYTES).await?;
-            session.commit().await?;
+        if self.probes.is_multiple_of(PROBES_PER_COMMIT_CHECK) {
+            // The heartbeat usually shows that commits work, but only this node's own commit ends a failure.
+            let sees_commit = session.sees_recent_commit(conclave_net::FULL_SIZE_PROBE_BYTES).await?;
+            if !sees_commit || !self.results.borrow().has_last_succeeded() {
+                session.commit().await?;
+            }
+        }
+        if self.probes.is_multiple_of(PROBES_PER_DETAILS) {
             self.wait.set_waiting(false);
             // A lock on a user's table must not make the node unready.
             let reading = tokio::time::timeout(DETAILS_TIMEOUT.get(), self.read_details(&session)).await;

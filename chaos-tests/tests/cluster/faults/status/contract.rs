@@ -184,7 +184,7 @@ async fn history_and_webhooks_survive_the_loss_of_the_leader() {
     })
     .await;
     let time = |field: &str| outage[field].as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
-    let tolerance = jiff::SignedDuration::from_millis(250);
+    let tolerance = jiff::SignedDuration::from_secs(1);
     assert!(
         time("start") <= all_down + tolerance && time("end") > all_down && outage["planned"] == false,
         "{outage}"

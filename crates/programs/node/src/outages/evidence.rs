@@ -6,8 +6,9 @@ use conclave_cluster_state::database::ChangeKind;
 use conclave_status::OutageCause;
 use tokio::time::Instant;
 
-/// A shorter gap is a slow commit, unless the primary has changed or its manager has restarted.
-pub(super) const MIN_STALL: Duration = Duration::from_secs(1);
+/// A shorter gap is the heartbeat's interval and a slow commit, unless the primary has changed or its manager has
+/// restarted.
+pub(super) const MIN_STALL: Duration = Duration::from_millis(1750);
 /// A longer time without a quorum is not an election.
 const MIN_QUORUM_LOSS: Duration = Duration::from_secs(3);
 
@@ -87,6 +88,20 @@ impl Evidence {
             .map_or(gap, |change| now - change.first)
     }
 
+    /// Estimates how long writes continued at the start of a gap that has just ended.
+    pub(super) fn time_before_outage(&self, gap: Duration, cause: OutageCause, now: Instant) -> Duration {
+        let before = |change: Option<Change>| {
+            let since_change = change.map_or(Duration::ZERO, |change| now - change.first);
+            gap.saturating_sub(since_change).min(super::HEARTBEAT_INTERVAL)
+        };
+        match cause {
+            OutageCause::Switchover => before(self.switchover),
+            // On average, writes stop halfway between the last commit and the first sign of the fault.
+            OutageCause::Failover => before(self.failover) / 2,
+            _ => before(None) / 2,
+        }
+    }
+
     /// Returns the cause of a gap that has just ended, or `None` if it is no outage.
     pub(super) fn cause(&self, gap: Duration, now: Instant) -> Option<OutageCause> {
         // A switchover that ends a stall has not caused it.
@@ -120,6 +135,8 @@ mod tests {
         evidence.observe_change(None, at(30));
         assert_eq!(cause(&evidence, 20_000, 30), Some(OutageCause::DatabaseUnavailable));
         assert_eq!(evidence.without_skew(Duration::ZERO, at(31)), Duration::from_secs(2));
+        let working = evidence.time_before_outage(Duration::from_millis(1800), OutageCause::Switchover, at(30));
+        assert_eq!(working, Duration::from_millis(800));
         assert_eq!(cause(&evidence, 300, 30), Some(OutageCause::Switchover));
         assert_eq!(cause(&evidence, 2000, 40), Some(OutageCause::DatabaseUnavailable));
 

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use evidence::{Evidence, MIN_STALL};
 
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between two attempts during an outage. It limits the error of the outage's end.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const COMMIT_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(10);
@@ -211,8 +211,7 @@ impl OutageRecorder {
         // Without a change of the primary or a restart, a short gap is only the interval.
         let is_normal = previous.acknowledged.is_some() && gap < MIN_STALL;
         let cause = evidence.cause(gap, now).filter(|_| !is_normal)?;
-        // On average, writes stop halfway between two heartbeats.
-        let margin = gap.min(HEARTBEAT_INTERVAL) / 2;
+        let margin = evidence.time_before_outage(gap, cause, now);
         let start = end - (gap - margin);
         let lock = DrillLock::read(&self.consensus.state().borrow());
         let drill = lock.is_some_and(|lock| lock.explains_outage(&previous.heartbeat.node, &self.node, start, end));
