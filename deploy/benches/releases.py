@@ -58,7 +58,7 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def start_cluster(program: str, index: int = 0) -> Iterator[Cluster]:
+def start_cluster(program: str, index: int = 0, extra_config: str = "") -> Iterator[Cluster]:
     with tempfile.TemporaryDirectory(dir=scripts.PLACE) as parent:
         os.chmod(parent, 0o755)
         directory = pathlib.Path(parent, "cluster")
@@ -66,7 +66,7 @@ def start_cluster(program: str, index: int = 0) -> Iterator[Cluster]:
         up = [program, "local", "up", "--first-address", address, "--no-demo", "--json", "--dir", str(directory)]
         # The limit is part of a cgroup's name. In a shared cgroup, one build's swap limit blocks the other's limit.
         config = pathlib.Path(parent, "config.yaml")
-        config.write_text(f"operations: {{tenant_memory: {TENANT_MEMORY_MB + index}}}\n")
+        config.write_text(f"operations: {{tenant_memory: {TENANT_MEMORY_MB + index}}}\n{extra_config}")
         up += ["--config", str(config)]
         try:
             output = subprocess.run(up, check=True, stdout=subprocess.PIPE).stdout

@@ -1,0 +1,92 @@
+"""Compares the REST write pauses of several builds, each on three nodes without RabbitMQ and InfluxDB."""
+
+import argparse
+import collections
+import contextlib
+import itertools
+import os
+import pathlib
+import subprocess
+import sys
+import threading
+import time
+
+import releases
+
+CONFIG = "testing: {database_only: true}\n"
+WAL_MIB_PER_CHECKPOINT = 128
+WARM_UP_SECONDS = 0.6
+
+
+def run_sql(postgres_directory: pathlib.Path, statement: str) -> None:
+    command = ["psql", "-Xq", "-h", str(postgres_directory / "run"), "-U", "conclave", "-c", statement, "postgres"]
+    environment = {**os.environ, "PGPASSFILE": str(postgres_directory / "passfile")}
+    subprocess.run(command, check=True, env=environment, stdout=subprocess.DEVNULL)
+
+
+def write_wal(cluster: releases.Cluster, mebibytes: int) -> None:
+    """Ages a cluster. The checkpoints make its servers recycle or remove their old segments."""
+    directories = [pathlib.Path(node["data_dir"], "postgres") for node in cluster.facts["nodes"]]
+    directories.sort(key=lambda directory: (directory / "data/standby.signal").exists())
+    for written in range(0, mebibytes, WAL_MIB_PER_CHECKPOINT):
+        count = min(WAL_MIB_PER_CHECKPOINT, mebibytes - written)
+        message = "pg_logical_emit_message(true, 'benchmark', repeat('x', 1 << 20))"
+        run_sql(directories[0], f"DO $$ BEGIN FOR n IN 1..{count} LOOP PERFORM {message}; COMMIT; END LOOP; END $$")
+        for directory in directories:
+            run_sql(directory, "CHECKPOINT")
+
+
+def warm_up(cluster: releases.Cluster) -> None:
+    """Sends some requests to each node, so that no fault hits a manager that has never served one."""
+    stop = threading.Event()
+    nodes = range(len(cluster.facts["nodes"]))
+    writers = [threading.Thread(target=releases.write_until, args=(cluster, node, stop)) for node in nodes]
+    for writer in writers:
+        writer.start()
+    time.sleep(WARM_UP_SECONDS)
+    stop.set()
+    for writer in writers:
+        writer.join()
+
+
+def measure(clusters: list[releases.Cluster], deadline: float) -> None:
+    """Runs each fault at least once. The builds alternate, because the speed of a virtual machine varies over time."""
+    pauses: dict[tuple[str, str], list[float]] = collections.defaultdict(list)
+    failures: collections.Counter[str] = collections.Counter()
+    for number, fault in enumerate(itertools.cycle(releases.FAULTS)):
+        if number >= len(releases.FAULTS) and time.monotonic() >= deadline:
+            break
+        for cluster in clusters:
+            pause, failed = releases.run_drill(cluster, fault)
+            print(f"{cluster.program} {fault}: {pause:.2f} s, {failed} failed", file=sys.stderr)
+            pauses[fault, cluster.program].append(pause)
+            failures[cluster.program] += failed
+            warm_up(cluster)
+    programs = [cluster.program for cluster in clusters]
+    print("| REST write pause (s) |", " | ".join(programs), "|")
+    print("| --- |" + " --- |" * len(programs))
+    for fault in releases.FAULTS:
+        cells = [releases.format_cell(pauses[fault, program]) for program in programs]
+        print(f"| {fault} |", " | ".join(cells), "|")
+    print("| Failed requests |", " | ".join(str(failures[program]) for program in programs), "|")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("programs", nargs="+", metavar="PROGRAM")
+    parser.add_argument("--seconds", type=int, default=180, help="the time after which no fault is repeated")
+    parser.add_argument("--wal-mib", type=int, default=0, help="the WAL that each cluster writes first")
+    options = parser.parse_args()
+    deadline = time.monotonic() + options.seconds
+    with contextlib.ExitStack() as stack:
+        clusters = []
+        for index, program in enumerate(options.programs):
+            cluster = stack.enter_context(releases.start_cluster(program, index, CONFIG))
+            write_wal(cluster, options.wal_mib)
+            warm_up(cluster)
+            clusters.append(cluster)
+        measure(clusters, deadline)
+
+
+if __name__ == "__main__":
+    main()
