@@ -209,8 +209,9 @@ async fn check_list_visibility(doc: &PermissionsDoc, users: &[TestUser], differe
 /// Returns a request body that leaves the resource unchanged, or `None` if the route is not about a resource that has a
 /// visibility.
 fn harmless_body(route: &Route) -> Option<Value> {
-    const WITHOUT_VISIBILITY: [&str; 16] = [
+    const WITHOUT_VISIBILITY: [&str; 17] = [
         "users",
+        "ldap",
         "oidc",
         "webhooks",
         "managers",

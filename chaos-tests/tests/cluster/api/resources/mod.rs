@@ -3,5 +3,7 @@
 mod groups;
 mod labels_and_filters;
 pub(crate) mod ldap;
+mod ldap_accounts;
 mod maintenance;
 mod secrets;
+mod secrets_providers;
