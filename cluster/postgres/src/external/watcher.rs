@@ -76,7 +76,7 @@ impl Watcher {
     }
 
     async fn replace_session(&mut self) -> Result<Duration, ExternalError> {
-        let session = self.options.connect().await?;
+        let session = connect_staggered(&self.options).await?;
         let latency = check_writable(&session.client).await?;
         if let Some(previous) = &self.session {
             if previous.server_id != session.server_id {
@@ -118,6 +118,19 @@ impl Watcher {
                 status.version = Some(session.version.clone());
             }
         });
+    }
+}
+
+/// Starts further attempts while the first one hangs, because the address may lead to a new server by then.
+async fn connect_staggered(options: &ExternalOptions) -> Result<ExternalSession, ExternalError> {
+    let connect_after = |delay: Duration| async move {
+        tokio::time::sleep(delay).await;
+        Box::pin(options.connect()).await
+    };
+    tokio::select! {
+        result = connect_after(Duration::ZERO) => result,
+        Ok(session) = connect_after(SUSPECT_AFTER.get()) => Ok(session),
+        Ok(session) = connect_after(SUSPECT_AFTER.get() * 2) => Ok(session),
     }
 }
 
