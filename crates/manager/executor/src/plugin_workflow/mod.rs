@@ -26,6 +26,7 @@ use crate::data::{DataError, DeploymentData};
 use crate::directory_lease::LocalWork;
 use crate::handle::Executor;
 use crate::operation_services::ManagerOperationServices;
+use crate::provider_retry::PROVIDER_TIMEOUT;
 use crate::run::{Run, STATUS_POLL_INTERVAL, StopReason};
 use crate::workflow_recorder::WorkflowRecorder;
 use dispatcher::OperationDispatcher;
@@ -54,6 +55,12 @@ impl Run {
                 .await?;
         }
         let parameters = self.retry(|| self.parameters()).await?;
+        if parameters.is_err() {
+            let status = self.retry(|| self.store().execution_status_owned(&self.claim)).await?;
+            if status.is_cancelling() {
+                return Err(StopReason::Cancelled(status));
+            }
+        }
         let parameters = parameters
             .map_err(|error| StopReason::Fatal(format!("failed to evaluate the workflow's parameters: {error}")))?;
         let _registered = RecorderRegistration::new(self, &operations);
@@ -187,10 +194,13 @@ impl Run {
         let options = &self.executor.inner.options;
         let load = || DeploymentData::of_execution(&options.store, &options.secrets, &self.claim);
         let data = self.data.get_or_try_init(load).await?;
-        match data
-            .evaluate(&self.claim.parameters, &EvaluationContext::default())
+        let context = EvaluationContext::default();
+        let deadline = tokio::time::Instant::now() + PROVIDER_TIMEOUT;
+        match self
+            .evaluate_with_retries(data, &self.claim.parameters, &context, deadline)
             .await
         {
+            outage @ Err(DataError::Store(StoreError::ProviderUnavailable(_))) => Ok(outage),
             Err(DataError::Store(error)) => Err(error),
             result => Ok(result),
         }
