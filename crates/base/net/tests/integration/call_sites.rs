@@ -35,6 +35,7 @@ const REVIEWED_FILES: &[&str] = &[
     // These connections stay on one machine, and each accept loop sleeps after an error.
     "crates/manager/operations/src/ctx_command.rs",
     "crates/manager/operations/src/proxy.rs",
+    "crates/manager/operations/src/python/operation_link.rs",
     "crates/manager/operations/src/python/workflow_link.rs",
     "crates/manager/worker/src/process/server.rs",
     "crates/programs/localcluster/src/wait.rs",
