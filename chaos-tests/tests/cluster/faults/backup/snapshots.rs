@@ -356,7 +356,13 @@ async fn cloudify_snapshots_are_restored() {
     upload(&client, "bed", &files).await.unwrap();
     wait_for_success(&client, &install(&client, "bed", "bed").await.unwrap()).await;
     Cfy::admin(&test, "user", 1).upload_plugin(&test.dir().join("plugin"));
-    // The script always restores a generated snapshot, and also the real ones that this variable names.
-    let _has_real_snapshots = require(Capability::Variable("CONCLAVE_SNAPSHOTS"));
     test.run_client("cloudify_snapshots.py");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn real_cloudify_snapshots_are_restored_and_used() {
+    if !require(Capability::Variable("CONCLAVE_SNAPSHOTS")) {
+        return;
+    }
+    TestCluster::standalone().await.run_client("real_snapshots.py");
 }

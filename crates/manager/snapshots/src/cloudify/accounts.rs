@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use conclave_auth::MAX_FAILED_LOGINS;
+use conclave_auth::{MAX_FAILED_LOGINS, is_ldap_username};
 
 use super::importer::{DUPLICATE, Importer, ORPHAN};
 use super::model::{
@@ -186,6 +186,11 @@ impl Importer {
         }
         if uses_ldap && user.password_hash.is_some() && !user.is_first_admin {
             self.report.add_note(LOCAL_PASSWORD, subject.clone());
+        }
+        if uses_ldap && user.password_hash.is_none() && !is_ldap_username(&user.username) {
+            let reason = "An account without a password cannot log in through LDAP, because Conclave does not accept \
+                          its name (docs/security/ldap.md#logins)";
+            self.report.add_problem(reason, subject.clone());
         }
         if user.failed_logins_counter > i64::from(MAX_FAILED_LOGINS) {
             let reason = "Login lockouts end, because Conclave locks a user out only at one client address: to block \

@@ -6,6 +6,8 @@ use std::io::{BufRead, BufReader, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use conclave_archive::Limits;
+use conclave_blueprint::Value as PlanValue;
+use conclave_blueprint::functions::contains_calls;
 use conclave_blueprint::plan::Plugin;
 use conclave_types::Package;
 use serde::de::DeserializeOwned;
@@ -75,6 +77,11 @@ fn check_deployments(rows: &mut RowReader, catalog: &mut Catalog<'_>, report: &m
         for plugin in &node.plugins {
             check_plugin_exists(plugin, &deployment, catalog, report);
         }
+        if has_computed_child_inputs(&node) {
+            let reason = "A component computes its child's inputs. If their sources have changed since the install, \
+                          any update applies the new values and may reinstall the child's nodes: preview it first";
+            report.add_note(reason, deployment.describe("deployment"));
+        }
         node_offsets.entry(deployment).or_default().push(offset);
     }
     for offset in rows.offsets("deployments")? {
@@ -101,6 +108,13 @@ fn check_deployments(rows: &mut RowReader, catalog: &mut Catalog<'_>, report: &m
         }
     }
     Ok(())
+}
+
+fn has_computed_child_inputs(node: &ImportedNode) -> bool {
+    let Some(config) = node.properties.get("resource_config") else {
+        return false;
+    };
+    contains_calls(&PlanValue::from(&config["deployment"]["inputs"]))
 }
 
 fn check_plugin_exists(Plugin(fields): &Plugin, deployment: &Key, catalog: &Catalog<'_>, report: &mut ImportReport) {

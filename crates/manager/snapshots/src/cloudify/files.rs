@@ -13,13 +13,15 @@ use conclave_store::DirectoryHead;
 
 use super::importer::Key;
 use super::model::ImportedPlugin;
+use super::plugin_files::{SHARED_ROOT, UNASSIGNED};
+use super::source::OPTIONS_FILE;
 use super::{ImportReport, Result, damaged, file_name, invalid_object, is_directory, mark_as_used, sorted_entries};
 use crate::archive::{self, FILES_DIR};
 use crate::{SnapshotError, paths};
 
 pub(super) const INVALID_NAME: &str = "its name cannot be the name of a directory";
 /// The place of `/opt/mgmtworker/work/deployments`, which the operator adds to the archive.
-const WORK_ROOT: &str = "work/deployments";
+pub(super) const WORK_ROOT: &str = "work/deployments";
 const UPLOADS_ROOT: &str = "uploaded-blueprints";
 /// The default of `operations.workdir_files`.
 const QUOTA_ENTRIES: usize = 1_000_000;
@@ -52,7 +54,7 @@ pub(super) fn find_archive(unpacked: &Path, kind: &str, key: &Key) -> Option<Pat
     None
 }
 
-fn create_dir(dir: &Path) -> Result<()> {
+pub(super) fn create_dir(dir: &Path) -> Result<()> {
     std::fs::create_dir_all(dir).map_err(SnapshotError::system("create", dir))
 }
 
@@ -96,7 +98,7 @@ impl Files {
         self.scratch_dir.join(uuid::Uuid::new_v4().to_string())
     }
 
-    fn source(&self, area: &str, key: &Key) -> PathBuf {
+    pub(super) fn source(&self, area: &str, key: &Key) -> PathBuf {
         let tenant = if self.is_flat { "" } else { key.tenant.as_str() };
         self.unpacked.join(area).join(tenant).join(&key.id)
     }
@@ -180,7 +182,7 @@ impl Files {
             Some(archive) => self.unpack_base64_zip(&archive)?,
             None => self.source("deployments", key),
         };
-        if !is_directory(&self.unpacked.join(WORK_ROOT)) {
+        if !is_directory(&self.unpacked.join(WORK_ROOT)) && !is_directory(&self.unpacked.join(SHARED_ROOT)) {
             report.add_general_note(
                 "Cloudify's snapshots lack the plugins' working directories, which may hold state such as \
                  Terraform's: add them to the archive (docs/operations/migrating.md#cutover)",
@@ -296,6 +298,7 @@ fn link_height(link: &Path) -> Result<usize> {
 fn report_unused_file(path: &Path, report: &mut ImportReport) {
     *report.left_out.entry("files".to_owned()).or_default() += 1;
     let top = path.iter().next().and_then(|name| name.to_str()).unwrap_or_default();
+    let shortened: PathBuf = path.iter().take(REPORTED_DEPTH).collect();
     match top {
         "ssl" | "agents.json" | "networks.json" | "admin_account.json" | "authenticators" => {
             report.add_note("Files that describe the old manager are left out", top.to_owned());
@@ -304,8 +307,14 @@ fn report_unused_file(path: &Path, report: &mut ImportReport) {
             let reason = "The data of Cloudify's console, Composer, InfluxDB and Elasticsearch is left out";
             report.add_note(reason, top.to_owned());
         }
+        _ if path.starts_with(SHARED_ROOT) => report.add_problem(UNASSIGNED, shortened.display().to_string()),
+        // `zip` keeps the directories of a path that the operator passes to it.
+        _ if top == "opt" || path.ends_with(OPTIONS_FILE) => {
+            let reason = "Added files have no effect because they are in the wrong place: migration.json, \
+                          rest-security.conf and the directory `work` belong at the top of the archive";
+            report.add_problem(reason, shortened.display().to_string());
+        }
         _ => {
-            let shortened: PathBuf = path.iter().take(REPORTED_DEPTH).collect();
             let reason = "Files are left out because they belong to no imported object";
             report.add_note(reason, shortened.display().to_string());
         }

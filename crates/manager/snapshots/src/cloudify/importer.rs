@@ -177,7 +177,9 @@ impl Importer {
         self.import_filters("deployments_filters")?;
         let sites = self.import_sites()?;
         let blueprints = self.import_blueprints()?;
+        self.distribute_plugin_files()?;
         let deployments = self.import_deployments(&blueprints, &sites)?;
+        self.check_plugin_file_owners(&deployments)?;
         self.import_topologies(&deployments)?;
         self.import_dependencies(&deployments)?;
         let groups = self.import_deployment_groups(&blueprints, &deployments)?;

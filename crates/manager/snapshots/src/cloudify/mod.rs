@@ -18,6 +18,7 @@ mod importer;
 mod model;
 mod objects;
 mod pickle;
+mod plugin_files;
 mod repair;
 mod report;
 mod roles;

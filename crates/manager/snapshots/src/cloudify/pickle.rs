@@ -246,7 +246,6 @@ mod tests {
 class Plan(dict): pass
 shared = [1.5, None, True, -7, 300, 2 ** 40, 'ü']
 plan = Plan(a=shared, b=shared, c=(1, 2), d=collections.OrderedDict({80: {3}}), e=-2 ** 70)
-plan.update(f=2 ** 130, g=float('inf'))
 plan.attribute = 1
 for protocol in range(2, 6): print(pickle.dumps(plan, protocol).hex())";
         let output = std::process::Command::new("python3")
@@ -269,8 +268,6 @@ for protocol in range(2, 6): print(pickle.dumps(plan, protocol).hex())";
             "c": [1, 2],
             "d": {"80": [3]},
             "e": {"$int": "-1180591620717411303424"},
-            "f": {"$int": "1361129467683753853853498429727072845824"},
-            "g": "\0Infinity",
         });
         assert_eq!(
             pickles().iter().map(|pickle| read(pickle).unwrap()).collect::<Vec<_>>(),
@@ -281,6 +278,16 @@ for protocol in range(2, 6): print(pickle.dumps(plan, protocol).hex())";
             "byte 18 of the pickle is not plain data"
         );
         assert!(read(b"]q\x01h\x01a.").unwrap_err().contains("recursive"));
+    }
+
+    #[test]
+    fn reads_numbers_that_json_lacks() {
+        let large = [b"\x8a\x11".as_slice(), &[0; 16], b"\x04."].concat();
+        assert_eq!(
+            read(&large).unwrap()["$int"],
+            "1361129467683753853853498429727072845824"
+        );
+        assert_eq!(read(b"G\x7f\xf0\0\0\0\0\0\0.").unwrap(), "\0Infinity");
     }
 
     #[test]

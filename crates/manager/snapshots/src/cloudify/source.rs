@@ -52,6 +52,8 @@ pub(super) struct MigrationOptions {
     /// The accounts that lose their local password and log in through LDAP.
     pub(super) ldap_users: BTreeSet<String>,
     pub(super) deactivated_users: BTreeSet<String>,
+    /// The paths below `work/plugins` that each `TENANT/DEPLOYMENT` receives.
+    pub(super) plugin_files: BTreeMap<String, BTreeSet<String>>,
 }
 
 pub(super) struct Source {

@@ -205,6 +205,59 @@ fn every_row_and_file_is_imported_or_reported() {
 }
 
 #[test]
+fn shared_plugin_files_reach_only_the_deployments_that_are_named() {
+    let mut snapshot = Snapshot::with_deployment(json!({}));
+    snapshot.row(
+        "deployments",
+        json!({"_storage_id": 2, "id": "lab", "_tenant_id": 1, "_blueprint_fk": 1}),
+    );
+    snapshot.file("work/plugins/script/shop/terraform.tfstate", "state");
+    snapshot.file("work/plugins/script/tool", "program");
+    let (_dir, import) = snapshot.resolve().unwrap();
+    assert_reported(&import.report.problems, "plugin_files", "work/plugins/script/shop");
+
+    for (assigned, expected) in [
+        (json!({"shop": ["script"]}), "TENANT/DEPLOYMENT"),
+        (json!({"other/shop": ["script"]}), "no deployment other/shop"),
+        (json!({"other/lab": ["scripts"]}), "the archive has no"),
+        (json!({"other/lab": ["../plugins"]}), "the archive has no"),
+        (json!({"other/lab": ["script", "script/tool"]}), "already has"),
+    ] {
+        snapshot.file("migration.json", json!({"plugin_files": assigned}));
+        snapshot.assert_rejected(expected);
+    }
+
+    let assigned = json!({"default_tenant/shop": ["script/"], "other/lab": ["script/tool"]});
+    snapshot.file("migration.json", json!({"plugin_files": assigned}));
+    let (_dir, import) = snapshot.resolve().unwrap();
+    assert_eq!(import.report.problems, Findings::new());
+    let work = import.files.root.join("work/deployments");
+    let state = work.join("default_tenant/shop/plugins/script/shop/terraform.tfstate");
+    assert_eq!(std::fs::read_to_string(state).unwrap(), "state");
+    assert!(work.join("other/lab/plugins/script/tool").is_file());
+    assert!(!work.join("other/lab/plugins/script/shop").exists());
+}
+
+#[test]
+fn files_that_were_added_in_the_wrong_place_are_problems() {
+    for path in ["root/migration.json", "opt/mgmtworker/work/state"] {
+        let mut snapshot = Snapshot::dump();
+        snapshot.file(path, "{}");
+        let (_dir, import) = snapshot.resolve().unwrap();
+        assert_reported(&import.report.problems, "wrong place", path);
+    }
+}
+
+#[test]
+fn ldap_accounts_whose_names_cannot_log_in_are_problems() {
+    let mut snapshot = Snapshot::dump();
+    snapshot.row("groups", json!({"id": 1, "name": "devs", "ldap_dn": "cn=devs"}));
+    snapshot.row("users", json!({"id": 2, "username": "jo@example.org"}));
+    let (_dir, import) = snapshot.resolve().unwrap();
+    assert_reported(&import.report.problems, "cannot log in", "user jo@example.org");
+}
+
+#[test]
 fn schedules_follow_foreign_keys_across_tenants_and_keep_their_state_in_the_report() {
     let mut snapshot = Snapshot::with_deployment(json!({}));
     snapshot.row(
