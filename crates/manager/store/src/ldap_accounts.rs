@@ -161,13 +161,14 @@ impl Store {
             return Ok(false);
         }
         // An account without an entry gets a subject that no entry has, so that a newcomer cannot claim it by name.
+        // A deactivation by an administrator does not become a suspension, which could end automatically.
         let suspend = "WITH deactivated AS (UPDATE users SET active = false WHERE id = $1)
             INSERT INTO external_identities (user_id, issuer, subject, is_suspended)
             VALUES ($1, $2, coalesce((SELECT $3::text WHERE NOT EXISTS (
-                SELECT FROM external_identities WHERE issuer = $2 AND subject = $3)), 'missing-' || $1::integer), true)
-            ON CONFLICT (user_id) DO UPDATE SET is_suspended = true";
+                SELECT FROM external_identities WHERE issuer = $2 AND subject = $3)), 'missing-' || $1::integer), $4)
+            ON CONFLICT (user_id) DO UPDATE SET is_suspended = $4";
         transaction
-            .write(suspend, &[&account.id, &LDAP_ISSUER, &subject])
+            .write(suspend, &[&account.id, &LDAP_ISSUER, &subject, &account.is_active])
             .await?;
         identities::replace_memberships(&transaction, AccountSource::Ldap, account.id, &[]).await?;
         identities::revoke_tokens(&transaction, account.id).await?;

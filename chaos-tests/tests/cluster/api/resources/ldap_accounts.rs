@@ -196,12 +196,15 @@ async fn leavers_are_suspended_unless_everyone_has_vanished() {
     let bob = create_token(test, &login(test, "bob", 2)).await;
     let eve = create_token(test, &login(test, "eve", 3)).await;
     admin.send("POST /users/ada", json!({"role": "sys_admin"})).await;
-    for imported in ["present", "gone"] {
+    for imported in ["present", "retired", "twin", "gone"] {
         test.store()
             .user_create(&proofs::cluster(), &imported.into(), "ldap", "default")
             .await
             .unwrap();
     }
+    admin
+        .send("POST /users/active/retired", json!({"action": "deactivate"}))
+        .await;
 
     for (name, _) in people {
         directory.entries.remove(name);
@@ -217,6 +220,8 @@ async fn leavers_are_suspended_unless_everyone_has_vanished() {
     for (name, id) in [("ada", 4), ("robert", 2), ("eve", 3), ("present", 5)] {
         directory.person(name, id, "");
     }
+    directory.person("twin", 8, "");
+    directory.person("namesake", 9, "uid: twin\n");
     directory.group("staff", &["ada", "robert", "present"].map(person_dn));
     directory.restart();
     let newcomer = login(test, "ada", 4);
@@ -230,6 +235,12 @@ async fn leavers_are_suspended_unless_everyone_has_vanished() {
         [401, 200, 401]
     );
     assert_eq!(admin.get("/ldap/links/present").await["username"], "present");
+    assert_eq!(admin.get("/users/twin").await["active"], true);
+    let has_link = async || admin.try_send("GET /ldap/links/retired", Value::Null).await.ok();
+    let link = wait_for("the link that no newcomer matches", TIMEOUT, has_link).await;
+    assert!(link["subject"].as_str().unwrap().starts_with("missing-"), "{link}");
+    admin.send("DELETE /ldap/links/retired", Value::Null).await;
+    assert_eq!(admin.get("/users/retired").await["active"], false);
     // Schedules and policies start their executions with this principal.
     assert!(
         conclave_auth::Principal::of_user(&test.store(), &"ada".into())

@@ -19,7 +19,7 @@ const MAX_SUSPENSIONS_PER_CHECK: usize = 25;
 pub struct AccountCheck {
     /// The accounts that seem to be those of leavers, but for which the evidence is not sufficient.
     pub doubtful: Vec<String>,
-    /// The accounts for which the server refuses a search, or reveals no permanent ID.
+    /// The accounts for which the server refuses a search, reveals no permanent ID, or has several entries.
     pub unreadable: Vec<String>,
     /// Whether further leavers wait for the next check.
     pub has_more: bool,
@@ -47,7 +47,13 @@ impl Query for AccountQuery<'_> {
         Box::pin(async move {
             let mut findings = Vec::new();
             for account in &self.accounts {
-                let Some(found) = find_entry(&mut session, account).await? else {
+                let mut candidates = find_entries(&mut session, account).await?;
+                // Several entries with one name neither identify the person nor show that the person has left.
+                if candidates.len() > 1 {
+                    findings.push(None);
+                    continue;
+                }
+                let Some(found) = candidates.pop() else {
                     findings.push(Some(Finding {
                         state: EntryState::Missing,
                         person: None,
@@ -71,16 +77,17 @@ impl Query for AccountQuery<'_> {
 }
 
 /// Searches by name first, because many directories have no index of IDs.
-async fn find_entry(session: &mut Session<'_>, account: &LdapAccount) -> Result<Option<NamedEntry>, LdapError> {
+async fn find_entries(session: &mut Session<'_>, account: &LdapAccount) -> Result<Vec<NamedEntry>, LdapError> {
     let mut candidates = session.find_by_name(&account.username).await?;
     let Some(subject) = &account.subject else {
-        return Ok(candidates.pop().filter(|_| candidates.is_empty()));
+        return Ok(candidates);
     };
     candidates.retain(|found| entry::permanent_id(&found.entry).is_none_or(|id| id == *subject));
-    match candidates.pop() {
-        Some(found) => Ok(Some(found)),
-        None => session.find_by_id(subject).await,
+    if candidates.is_empty() {
+        let renamed = session.find_by_id(subject).await?;
+        candidates.extend(renamed);
     }
+    Ok(candidates)
 }
 
 /// Returns `None` if the entry may be another person's, because the server no longer reveals its ID.
@@ -135,6 +142,7 @@ impl Checker {
         let scope = self.directory.settings.search_scope();
         let mut active = Vec::new();
         let mut observations = Vec::new();
+        let mut deactivated_leavers = Vec::new();
         for (account, finding) in accounts.iter().zip(findings) {
             let person = finding.as_ref().and_then(|finding| finding.person.as_ref());
             let is_unreadable = finding.is_none() || person.is_some_and(|person| person.subject.is_none());
@@ -149,6 +157,8 @@ impl Checker {
                     state: finding.state,
                     was_seen_here: account.seen_in.as_ref() == Some(&scope),
                 });
+            } else if account.subject.is_none() && finding.state == EntryState::Missing {
+                deactivated_leavers.push(account);
             }
         }
         let mut members = Vec::new();
@@ -159,6 +169,11 @@ impl Checker {
                 Verdict::Suspend => leavers.push(account),
                 Verdict::Report => self.result.doubtful.push(account.username.to_string()),
             }
+        }
+        // A newcomer would be linked to such an account by name, and would inherit it when it is activated.
+        let is_directory_complete = !members.is_empty() && self.result.doubtful.is_empty();
+        if is_directory_complete {
+            leavers.extend(deactivated_leavers);
         }
         let member_ids: Vec<i32> = members.iter().map(|account| account.id).collect();
         let hours = self.directory.settings.token_hours();

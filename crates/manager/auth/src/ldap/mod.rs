@@ -25,7 +25,7 @@ pub use account_check::AccountCheck;
 use directory::{Directory, Query, Server};
 pub(crate) use login::LdapLogin;
 use session::{REQUEST_TIMEOUT, Session};
-pub use settings::LdapSettings;
+pub use settings::{LdapSettings, is_username as is_ldap_username};
 
 /// The name of this identity provider.
 const PROVIDER_NAME: &str = AccountSource::Ldap.name();

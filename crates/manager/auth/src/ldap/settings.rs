@@ -49,9 +49,10 @@ pub struct LdapSettings {
     pub token_hours: Option<i32>,
 }
 
-/// Returns whether `name` is a valid local user name. Such names contain no characters that are special in a filter or
+/// Returns whether LDAP logins accept `name`. Such names contain no characters that are special in a filter or
 /// distinguished name.
-pub(super) fn is_username(name: &str) -> bool {
+#[must_use]
+pub fn is_username(name: &str) -> bool {
     let is_valid_char = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     name.len() <= 256 && name.starts_with(|c: char| c.is_ascii_alphabetic()) && name.chars().all(is_valid_char)
 }
