@@ -227,6 +227,7 @@ fn grown_statements(small: &[Costs], large: &[Costs]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the tests of `stale_health` cover which changes cause work"]
 async fn no_job_or_console_page_reads_twice_the_buffers_at_ten_times_the_size() {
     let test = TestCluster::minimal(1).await;
     let backup_target = tempfile::tempdir().unwrap();

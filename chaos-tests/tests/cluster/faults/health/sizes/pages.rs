@@ -92,7 +92,12 @@ fn routed_pages(execution: &str) -> Vec<String> {
             Some(("", _)) => continue,
             Some(_) => panic!("add an object for the new page {path} to this test"),
         };
-        pages.push(path.replace("{id}", id).trim_end_matches('/').to_owned());
+        let query = if path.ends_with("/run") {
+            "?workflow=uninstall"
+        } else {
+            ""
+        };
+        pages.push(path.trim_end_matches('/').replace("{id}", id) + query);
     }
     for file in sources.join("resources").read_dir().unwrap() {
         let source = std::fs::read_to_string(file.unwrap().path()).unwrap();
