@@ -231,6 +231,14 @@ impl ClusterStatus {
         self.nodes.iter().find(|node| node.id == primary)
     }
 
+    /// Returns the report of the node that writes backups: the primary's, or the leader with an external database.
+    pub fn archiving_node(&self) -> Option<&NodeReport> {
+        match self.database {
+            Some(_) => self.primary()?.report.as_ref(),
+            None => self.report(&self.leader.as_ref()?.name),
+        }
+    }
+
     /// Returns the responding node's own report.
     pub fn own_report(&self) -> Option<&NodeReport> {
         self.report(&self.answered_by)
