@@ -254,14 +254,6 @@ pub fn local_deployments(config: &NodeConfig) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Returns this node's directories of deployments that may have changes which no other node has.
-///
-/// # Errors
-/// Fails on a file system error.
-pub fn uncommitted_directories(config: &NodeConfig) -> Result<Vec<std::path::PathBuf>> {
-    conclave_workdirs::uncommitted_copies(&config.data_dir.join(OPERATIONS)).context("list the working directories")
-}
-
 /// Returns the absolute paths of this node's quarantined working directories.
 ///
 /// # Errors

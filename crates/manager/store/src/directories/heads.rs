@@ -80,7 +80,8 @@ impl Store {
 
     /// Returns the heads of one tenant's deployments, or of all.
     pub async fn directory_heads(&self, tenant: Option<&TenantName>) -> Result<Vec<DirectoryHead>, StoreError> {
-        let sql = format!("{SELECT_HEADS} WHERE $2::text IS NULL OR tenant = $2");
+        let by_tenant = tenant.map_or("$2::text IS NULL", |_| "tenant = $2");
+        let sql = format!("{SELECT_HEADS} WHERE {by_tenant}");
         let rows = self.client().await?.read(&sql, &[&"", &tenant]).await?;
         Ok(rows.iter().map(head).collect())
     }
