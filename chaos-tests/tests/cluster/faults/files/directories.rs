@@ -39,7 +39,6 @@ async fn unused_copies_and_objects_are_deleted_and_the_rest_stays_readable() {
         .await;
     let kept = Scripted::create(&client, "kept").await;
     kept.run(&client, &format!("{shared} > shared")).await;
-    deleted.run(&client, "true").await;
     let copies = test
         .cluster
         .layout()
@@ -47,6 +46,8 @@ async fn unused_copies_and_objects_are_deleted_and_the_rest_stays_readable() {
         .data_dir()
         .join("operations/deployments/default_tenant");
     wait_for("the eviction", TIMEOUT, || async {
+        // The last copy always stays, and a pass that began earlier may evict this one after its operation.
+        deleted.run(&client, "true").await;
         (!copies.join("kept").exists()).then_some(())
     })
     .await;
