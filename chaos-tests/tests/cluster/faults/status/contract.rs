@@ -96,6 +96,8 @@ async fn history_and_webhooks_survive_the_loss_of_the_leader() {
     let witness = leader % 3 + 1;
     let last = (leader + 1) % 3 + 1;
     let seen = wait_for_event(&test, leader, 0, "text", "node3 joined the cluster").await;
+    // A new webhook starts with the next event, so it may lack those of the cluster's first seconds.
+    let before_kill = history(&test, leader).await.last().unwrap()["id"].as_u64().unwrap();
     receiver.respond_with(500);
     test.cluster.kill(leader);
     let expected = [
@@ -151,7 +153,7 @@ async fn history_and_webhooks_survive_the_loss_of_the_leader() {
         test.cluster.start(number).await.unwrap();
     }
     test.wait_for_recovery(leader).await;
-    let up = wait_for_event(&test, leader, seen, "kind", "node_up").await;
+    let up = wait_for_event(&test, leader, before_kill, "kind", "node_up").await;
     assert!(history(&test, leader).await.starts_with(&before));
     wait_for("the delivery of the missed events", TIMEOUT, || async {
         event_ids(&receiver).contains(&up).then_some(())
@@ -160,7 +162,7 @@ async fn history_and_webhooks_survive_the_loss_of_the_leader() {
     let mut ids = event_ids(&receiver);
     ids.dedup();
     assert!(
-        ids[0] <= seen + 1 && ids.windows(2).all(|pair| pair[1] == pair[0] + 1),
+        ids[0] <= before_kill + 1 && ids.windows(2).all(|pair| pair[1] == pair[0] + 1),
         "{ids:?}"
     );
     for delivery in receiver.accepted() {
