@@ -11,15 +11,15 @@ import page
 OURS = 'Conclave'
 COLOURS = ['#2f6fc0', '#c2571a', '#7a8699', '#8a5fb0']
 FAULTS = {
-    'node': ('SIGKILL of the whole primary node', '1.0, p99 2'),
-    'postgres': ('SIGKILL of PostgreSQL alone', '0.7'),
-    'cut': ('primary cut off from both others', '1.5, p99 3'),
-    'switchover': ('planned switchover', '0.3'),
+    'node': 'SIGKILL of the whole primary node',
+    'postgres': 'SIGKILL of PostgreSQL alone',
+    'cut': 'primary cut off from both others',
+    'switchover': 'planned switchover',
 }
 RETURNS = {
-    'back_plain': ('without rewind', '5'),
-    'back_rewind': ('with rewind', '10'),
-    'back_copy': ('as a copy of the primary', ''),
+    'back_plain': 'without rewind',
+    'back_rewind': 'with rewind',
+    'back_copy': 'as a copy of the primary',
 }
 
 
@@ -42,26 +42,26 @@ def seconds(result, fault, key):
 
 def table(results):
     names = list(results)
-    lines = ['| Seconds: p50, p99, maximum (trials) | ' + ' | '.join(names) + ' | Goal |', '| --- |' + ' --- |' * (len(names) + 1)]
+    lines = ['| Seconds: p50, p99, maximum (trials) | ' + ' | '.join(names) + ' |', '| --- |' + ' --- |' * len(names)]
 
-    def row(what, cells, goal):
-        lines.append(f'| {what} | ' + ' | '.join(cells) + f' | {goal} |')
+    def row(what, cells):
+        lines.append(f'| {what} | ' + ' | '.join(cells) + ' |')
 
-    for fault, (what, goal) in FAULTS.items():
-        row(f'no write acknowledged: {what}', [cell(seconds(results[name], fault, 'gap')) for name in names], goal)
+    for fault, what in FAULTS.items():
+        row(f'no write acknowledged: {what}', [cell(seconds(results[name], fault, 'gap')) for name in names])
     for fault in FAULTS:
-        for key, (how, goal) in RETURNS.items():
+        for key, how in RETURNS.items():
             cells = [seconds(results[name], fault, key) for name in names]
             if any(cells):
-                row(f'old primary a standby again, {how}: {FAULTS[fault][0]}', [cell(values) for values in cells], goal)
+                row(f'old primary a standby again, {how}: {FAULTS[fault]}', [cell(values) for values in cells])
     lost, there = [], []
     for name in names:
         faults = results[name].values()
         lost.append(f"{sum(one['lost'] for one in faults)} of {sum(one['acknowledged'] for one in faults)}")
         sides = results[name].get('cut', {}).get('lost_on_the_primarys_side', [])
         there.append(f'{min(sides)}–{max(sides)} a trial' if any(sides) else '0')
-    row('acknowledged writes lost, of clients on the other nodes', lost, '0')
-    row('acknowledged writes lost, of the client on the node that is cut off', there, '0')
+    row('acknowledged writes lost, of clients on the other nodes', lost)
+    row('acknowledged writes lost, of the client on the node that is cut off', there)
     return '\n'.join(lines)
 
 
@@ -80,7 +80,7 @@ def plot(results):
         out.append(f'<path d="M{x:.1f} {top - 16}V{height - 34}" stroke="#e3e7ee"/><text x="{x:.1f}" y="{height - 16}" '
                    f'text-anchor="middle">{value:g}</text>')
     y = top
-    for fault, (what, _) in FAULTS.items():
+    for fault, what in FAULTS.items():
         out.append(f'<text x="10" y="{y + 4}" font-weight="600">{what}</text>')
         y += 18
         for name, colour in zip(names, COLOURS):

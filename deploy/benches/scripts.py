@@ -132,9 +132,9 @@ def measure(manager, script, rounds):
     for size in SIZES:
         alone, installed = median['alone', size], median['installed', size]
         rate = alone / installed
-        print(f'{size:5} scripts: alone {alone:6.3f}  installed {installed:6.3f}  {rate:4.2f} of the rate of the machine (goal 0.50)')
+        print(f'{size:5} scripts: alone {alone:6.3f}  installed {installed:6.3f}  {rate:4.2f} of the rate of the machine')
     growth = median['installed', SIZES[-1]] / median['installed', SIZES[0]]
-    print(f'{SIZES[-1]} scripts take {growth:.1f} times as long as {SIZES[0]} (goal 10)')
+    print(f'{SIZES[-1]} scripts take {growth:.1f} times as long as {SIZES[0]}')
 
 
 if __name__ == '__main__':
