@@ -134,7 +134,7 @@ need_wheels() {
 
 # The development build, whose artifacts deploy/test shares.
 build_development_programs() {
-    say "building (8 to 20 minutes on two cores the first time)"
+    say "building (about half an hour on two cores the first time)"
     build_with "${shared_features[@]}"
 }
 
@@ -269,7 +269,7 @@ need_release() {
         dir+=-optimized output=release
     fi
     [ -x "$dir/conclave" ] && return
-    say "building release $1"
+    say "building the released version at commit $2"
     mkdir -p "$dir/source"
     # The releases share their dependencies' artifacts. New file times make cargo rebuild the release's own crates.
     git -C "$repository" archive "$2" | tar -x --touch -C "$dir/source"
