@@ -1,16 +1,14 @@
 //! A pool of slots in which one tenant can take only its share.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use conclave_runtime::KeyedSemaphore;
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 /// Limits concurrent work in total and for each tenant.
 pub struct TenantPool {
     total: Arc<Semaphore>,
-    share: usize,
-    shares: Mutex<HashMap<String, Arc<Semaphore>>>,
+    shares: KeyedSemaphore<String>,
 }
 
 /// A slot, which is returned when this is dropped.
@@ -24,8 +22,7 @@ impl TenantPool {
     pub fn new(total: usize, share: usize) -> Self {
         Self {
             total: Arc::new(Semaphore::new(total)),
-            share,
-            shares: Mutex::default(),
+            shares: KeyedSemaphore::new(share),
         }
     }
 
@@ -35,16 +32,9 @@ impl TenantPool {
     /// Never fails, because the semaphores are not closed.
     pub async fn acquire(&self, tenant: &str) -> Result<TenantPermit, AcquireError> {
         Ok(TenantPermit {
-            _of_share: self.share_of(tenant).acquire_owned().await?,
+            _of_share: self.shares.acquire(tenant.to_owned()).await?,
             _of_total: Arc::clone(&self.total).acquire_owned().await?,
         })
-    }
-
-    fn share_of(&self, tenant: &str) -> Arc<Semaphore> {
-        let mut shares = self.shares.lock();
-        shares.retain(|_, share| Arc::strong_count(share) > 1);
-        let create = || Arc::new(Semaphore::new(self.share));
-        Arc::clone(shares.entry(tenant.to_owned()).or_insert_with(create))
     }
 }
 

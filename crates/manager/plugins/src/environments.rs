@@ -12,15 +12,14 @@ use conclave_blueprint::compare_versions;
 use conclave_operations::{
     Environment, Environments, OperationError, OperationServices, PluginSpec, Sandboxes, TenantAccounts,
 };
-use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use conclave_runtime::job::{self, Job, RoundError};
+use conclave_runtime::{KeyedSemaphore, Tasks};
 use conclave_types::Wagon;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
-use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use crate::builder::{
@@ -73,7 +72,7 @@ struct Inner {
     package_source: Arc<dyn PackageSource>,
     tasks: Tasks,
     builds: Mutex<HashMap<EnvironmentKey, SharedBuild>>,
-    build_permits: Mutex<HashMap<String, Arc<Semaphore>>>,
+    build_permits: KeyedSemaphore<String>,
     /// The last validation of each environment, by its directory.
     validations: Mutex<HashMap<PathBuf, Validation>>,
     /// The interpreter of the default version, which is selected again when it changes.
@@ -120,7 +119,7 @@ impl PluginEnvironments {
             package_source,
             tasks: tasks.clone(),
             builds: Mutex::default(),
-            build_permits: Mutex::default(),
+            build_permits: KeyedSemaphore::new(MAX_CONCURRENT_BUILDS),
             validations: Mutex::default(),
             default_interpreter: Mutex::default(),
             bases: tokio::sync::Mutex::default(),
@@ -497,13 +496,8 @@ impl Inner {
             (BuildSource::Base, _) => return Err(non_recoverable("the base environment does not belong to a plugin")),
         };
         let build_tenant = key.tenant().unwrap_or(TenantAccounts::SHARED_CODE);
-        let new_semaphore = || Arc::new(Semaphore::new(MAX_CONCURRENT_BUILDS));
-        let build_permits = Arc::clone(
-            self.lock(&self.build_permits)
-                .entry(build_tenant.to_owned())
-                .or_insert_with(new_semaphore),
-        );
-        let _permit = build_permits.acquire().await.map_err(recoverable)?;
+        let permit = self.build_permits.acquire(build_tenant.to_owned()).await;
+        let _permit = permit.map_err(recoverable)?;
         let draft = self.store.begin(key).map_err(non_recoverable)?;
         let sandboxes = &self.options.sandboxes;
         let account = self.account_of(key.tenant()).await?;

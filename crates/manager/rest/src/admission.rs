@@ -1,10 +1,10 @@
 //! Admission control: per-user concurrency limits for expensive requests, so that one user cannot block the others. An
 //! overloaded node responds with 503 before it reads the request body.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_runtime::KeyedSemaphore;
 use conclave_services::{Error, Result};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -18,15 +18,20 @@ const MAX_PENDING_PER_USER: usize = 128;
 const MAX_PENDING_TOTAL: usize = 512;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Semaphores by user and route. A semaphore lives as long as requests hold it, so its reference count is the number of
-/// running and queued requests.
-type Queues = HashMap<(i32, &'static str), Weak<Semaphore>>;
-
 /// Concurrency limiter for the expensive requests and the write requests on this node.
-#[derive(Default)]
 pub struct Admission {
-    expensive: Mutex<Queues>,
-    writers: Mutex<HashMap<Writer, Arc<Semaphore>>>,
+    /// The key is the user and the route. The lock makes checking the limits and joining a queue one step.
+    expensive: Mutex<KeyedSemaphore<(i32, &'static str)>>,
+    writers: KeyedSemaphore<Writer>,
+}
+
+impl Default for Admission {
+    fn default() -> Self {
+        Self {
+            expensive: Mutex::new(KeyedSemaphore::new(MAX_CONCURRENT)),
+            writers: KeyedSemaphore::new(MAX_CONCURRENT_WRITES),
+        }
+    }
 }
 
 /// The sender of a write request. A user's operations do not queue behind that user's own requests.
@@ -44,33 +49,18 @@ impl Admission {
 
     /// Waits for a permit to write, so that one writer's requests cannot occupy all connections while they await locks.
     pub(crate) async fn acquire_write(&self, writer: Writer) -> Result<OwnedSemaphorePermit> {
-        wait_for_permit(self.write_queue(writer)).await
-    }
-
-    fn write_queue(&self, writer: Writer) -> Arc<Semaphore> {
-        let mut queues = self.writers.lock();
-        queues.retain(|_, queue| Arc::strong_count(queue) > 1);
-        let create = || Arc::new(Semaphore::new(MAX_CONCURRENT_WRITES));
-        Arc::clone(queues.entry(writer).or_insert_with(create))
+        wait_for_permit(self.writers.semaphore(writer)).await
     }
 
     fn queue(&self, user: i32, path: &'static str) -> Result<Arc<Semaphore>> {
-        let mut queues = self.expensive.lock();
-        queues.retain(|_, queue| queue.strong_count() > 0);
-        let total: usize = queues.values().map(Weak::strong_count).sum();
-        let user_queues = queues.iter().filter(|((other, _), _)| *other == user);
-        if user_queues.map(|(_, queue)| queue.strong_count()).sum::<usize>() >= MAX_PENDING_PER_USER {
+        let queues = self.expensive.lock();
+        if queues.pending(|(other, _)| *other == user) >= MAX_PENDING_PER_USER {
             return Err(Error::overloaded("your earlier requests"));
         }
-        if total >= MAX_PENDING_TOTAL {
+        if queues.pending(|_| true) >= MAX_PENDING_TOTAL {
             return Err(Error::overloaded("other users' requests"));
         }
-        let entry = queues.entry((user, path)).or_default();
-        let queue = entry
-            .upgrade()
-            .unwrap_or_else(|| Arc::new(Semaphore::new(MAX_CONCURRENT)));
-        *entry = Arc::downgrade(&queue);
-        Ok(queue)
+        Ok(queues.semaphore((user, path)))
     }
 }
 
