@@ -5,9 +5,9 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use conclave_model::{TenantName, TokenId, Username};
-use conclave_runtime::{Live, Tasks};
+use conclave_runtime::{KeyedSemaphore, Live, Tasks};
 use conclave_store::{
-    AccountSource, Coalescer, ExecutionTokenRow, RequestPreconditions, Store, StoreError, TokenRow, UserRow,
+    AccountSource, ExecutionTokenRow, QueryBatcher, RequestPreconditions, Store, StoreError, TokenRow, UserRow,
 };
 use conclave_types::Credential;
 use http::HeaderMap;
@@ -17,7 +17,6 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::client_address::client_address;
 use crate::credentials::Credentials;
-use crate::keyed_lock::KeyedLock;
 use crate::ldap::LdapLogin;
 use crate::password::{hash_password, new_secret, secret_hash, verify_password};
 use crate::{AuthError, Ldap, LdapError, Principal};
@@ -50,12 +49,12 @@ pub struct Authenticator {
     ldap_aliases: Cache<String, Username>,
     /// Tokens whose last use was stored recently. This limits the rate of those updates.
     recently_used_tokens: Cache<String, ()>,
-    user_lookups: Arc<Coalescer<Option<(UserRow, RequestPreconditions)>>>,
-    token_lookups: Arc<Coalescer<Option<TokenRow>>>,
-    execution_lookups: Arc<Coalescer<Option<ExecutionTokenRow>>>,
-    login_attempts: Arc<Coalescer<LoginResult>>,
+    user_lookups: QueryBatcher<Option<(UserRow, RequestPreconditions)>>,
+    token_lookups: QueryBatcher<Option<TokenRow>>,
+    execution_lookups: QueryBatcher<Option<ExecutionTokenRow>>,
+    login_attempts: QueryBatcher<LoginResult>,
     /// Serializes logins, keyed by lower-case user name and client address.
-    login_locks: Arc<KeyedLock<(String, IpAddr)>>,
+    login_locks: Arc<KeyedSemaphore<(String, IpAddr)>>,
     trusted_proxies: Live<Vec<IpAddr>>,
     tasks: Tasks,
 }
@@ -73,11 +72,11 @@ impl Authenticator {
             password_cache: expiring_cache(PASSWORD_CACHE_TTL),
             ldap_aliases: expiring_cache(PASSWORD_CACHE_TTL),
             recently_used_tokens: expiring_cache(TOKEN_USE_UPDATE_INTERVAL),
-            user_lookups: Arc::new(Coalescer::new(timeout)),
-            token_lookups: Arc::new(Coalescer::new(timeout)),
-            execution_lookups: Arc::new(Coalescer::new(timeout)),
-            login_attempts: Arc::new(Coalescer::new(timeout)),
-            login_locks: Arc::new(KeyedLock::new()),
+            user_lookups: QueryBatcher::new(timeout),
+            token_lookups: QueryBatcher::new(timeout),
+            execution_lookups: QueryBatcher::new(timeout),
+            login_attempts: QueryBatcher::new(timeout),
+            login_locks: Arc::new(KeyedSemaphore::new(1)),
             trusted_proxies: trusted_proxies.into(),
             tasks: tasks.clone(),
         }
@@ -138,8 +137,8 @@ impl Authenticator {
             Credentials::Execution(token) => {
                 let hash = secret_hash(token.expose());
                 let key = lookup_key(&hash);
-                let find = move || async move { store.execution_token_find(&hash, owned_tenant.as_ref()).await };
-                let found = self.execution_lookups.run(&key, find).await?;
+                let find = async move { store.execution_token_find(&hash, owned_tenant.as_ref()).await };
+                let found = self.execution_lookups.run(key, find).await?;
                 let token = found.ok_or(AuthError::Unauthorized("execution token is not valid"))?;
                 let user = require_active(token.user)?;
                 let execution = Some((token.execution, token.tenant));
@@ -147,8 +146,8 @@ impl Authenticator {
             }
             Credentials::Token { id, secret } => {
                 let token_id = TokenId(id.clone());
-                let find = move || async move { store.token_find(&token_id, owned_tenant.as_ref()).await };
-                let found = self.token_lookups.run(&lookup_key(id), find).await?;
+                let find = async move { store.token_find(&token_id, owned_tenant.as_ref()).await };
+                let found = self.token_lookups.run(lookup_key(id), find).await?;
                 let token = found.ok_or(AuthError::Unauthorized("token is not valid"))?;
                 if token.secret_hash != secret_hash(secret.expose()) {
                     return Err(AuthError::Unauthorized("token is not valid"));
@@ -174,8 +173,8 @@ impl Authenticator {
                 // This is read first, because the bootstrap may finish after the lookup has found no user.
                 let is_starting = self.is_bootstrapped.as_ref().is_some_and(|is_done| !*is_done.borrow());
                 let name = Username::from(username.as_str());
-                let find = move || async move { store.user_find_for_request(&name, owned_tenant.as_ref()).await };
-                let (user, preconditions) = self.user_lookups.run(&lookup_key(username), find).await?.unzip();
+                let find = async move { store.user_find_for_request(&name, owned_tenant.as_ref()).await };
+                let (user, preconditions) = self.user_lookups.run(lookup_key(username), find).await?.unzip();
                 let principal = self
                     .check_password(user, login, username, password.expose(), from, is_starting)
                     .await?;
@@ -224,8 +223,8 @@ impl Authenticator {
             let this = self.clone();
             // Concurrent logins with the same credentials are coalesced into one attempt.
             let key = format!("{from} {login} {}", attempt.cache_key);
-            let verify = move || async move { this.verify_and_record(attempt).await };
-            match self.login_attempts.run(&key, verify).await? {
+            let verify = async move { this.verify_and_record(attempt).await };
+            match self.login_attempts.run(key, verify).await? {
                 LoginResult::Valid => {}
                 LoginResult::VerifiedByLdap(id, account) => {
                     let found = self.store.user_find(&account).await?;
@@ -248,10 +247,9 @@ impl Authenticator {
     /// must not lock out a user who sent the correct password. Each node verifies the logins of one user from one
     /// address sequentially, so that concurrent attempts cannot bypass the limit.
     async fn verify_and_record(&self, attempt: LoginAttempt) -> Result<LoginResult, StoreError> {
-        let login_guard = self
-            .login_locks
-            .lock((attempt.username.to_lowercase(), attempt.from))
-            .await;
+        let key = (attempt.username.to_lowercase(), attempt.from);
+        let permit = self.login_locks.acquire(key).await;
+        let login_guard = permit.map_err(|error| StoreError::Internal(format!("failed to queue a login: {error}")))?;
         if attempt.is_cached(&self.password_cache) {
             return Ok(LoginResult::Valid);
         }

@@ -8,7 +8,6 @@ mod client_address;
 mod credentials;
 mod error;
 mod execution_permissions;
-mod keyed_lock;
 mod ldap;
 mod oidc;
 mod password;

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_runtime::Tasks;
-use futures::future::join_all;
+use futures::FutureExt;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -43,8 +44,8 @@ impl<Key, Item, Output> Default for Batcher<Key, Item, Output> {
 
 impl<Key, Item, Output> Batcher<Key, Item, Output>
 where
-    Key: Copy + Eq + Hash + Send + Sync + 'static,
-    Item: Clone + Send + 'static,
+    Key: Clone + Eq + Hash + Send + Sync + 'static,
+    Item: Send + 'static,
     Output: Send + 'static,
 {
     /// Returns the output for `item`. `statement` returns one output for each item, in their order. It must be the same
@@ -60,27 +61,38 @@ where
         statement: impl Fn(Vec<Item>) -> F + Send + Sync + 'static,
     ) -> Result<Output, StoreError>
     where
+        Item: Clone,
         F: Future<Output = Result<Vec<Output>, StoreError>> + Send + 'static,
     {
         let statement = Arc::new(statement);
         // The statements of a request belong to its transaction.
         if !request_transaction::is_active() {
-            let (reply, response) = oneshot::channel();
-            let call = Call {
-                item: item.clone(),
-                reply,
-            };
-            // A task runs the batches, because a caller may be dropped, or may not be polled for a long time.
-            if self.enqueue(key, call) {
-                let draining = Arc::clone(self).drain(key, Arc::clone(&statement));
-                Tasks::new("store").spawn("batch queue", draining);
-            }
+            let response = self.submit(key, item.clone(), Arc::clone(&statement));
             if let Ok(result) = response.await {
                 return result;
             }
         }
         let output = statement(vec![item]).await?.pop();
         output.ok_or_else(|| StoreError::Internal("a batch returned no result".into()))
+    }
+
+    /// Adds an item to its key's next batch, and returns the receiver of the item's result.
+    fn submit<F>(
+        self: &Arc<Self>,
+        key: Key,
+        item: Item,
+        statement: Arc<impl Fn(Vec<Item>) -> F + Send + Sync + 'static>,
+    ) -> oneshot::Receiver<Result<Output, StoreError>>
+    where
+        F: Future<Output = Result<Vec<Output>, StoreError>> + Send + 'static,
+    {
+        let (reply, response) = oneshot::channel();
+        // A task runs the batches, because a caller may be dropped, or may not be polled for a long time.
+        if self.enqueue(key.clone(), Call { item, reply }) {
+            let draining = Arc::clone(self).drain(key, statement);
+            Tasks::new("store").spawn("batch queue", draining);
+        }
+        response
     }
 
     /// Queues a call. Returns whether its key has no task yet.
@@ -92,12 +104,12 @@ where
     }
 
     /// Takes the calls whose callers still wait. If there are none, it removes the key.
-    fn take_batch(&self, key: Key) -> Option<Vec<Call<Item, Output>>> {
+    fn take_batch(&self, key: &Key) -> Option<Vec<Call<Item, Output>>> {
         let mut queues = self.queues.lock();
-        let mut calls = std::mem::take(queues.get_mut(&key)?);
+        let mut calls = std::mem::take(queues.get_mut(key)?);
         calls.retain(|call| !call.reply.is_closed());
         if calls.is_empty() {
-            queues.remove(&key);
+            queues.remove(key);
             return None;
         }
         Some(calls)
@@ -108,7 +120,7 @@ where
         F: Future<Output = Result<Vec<Output>, StoreError>> + Send + 'static,
     {
         let tasks = Tasks::new("store");
-        while let Some(calls) = self.take_batch(key) {
+        while let Some(calls) = self.take_batch(&key) {
             let batch = tasks.spawn("batch", run_batch(calls, Arc::clone(&statement)));
             let _finished_or_slow = tokio::time::timeout(SLOW_BATCH, batch.join()).await;
         }
@@ -140,6 +152,60 @@ where
             }
         }
     }
+}
+
+type QueryResult<T> = Result<T, StoreError>;
+type Query<T> = BoxFuture<'static, QueryResult<T>>;
+
+/// Batches identical queries (single-flight): each batch runs one of them, and all its callers get that result.
+#[derive(Clone)]
+pub struct QueryBatcher<T> {
+    timeout: Duration,
+    batcher: Arc<Batcher<String, Query<T>, QueryResult<T>>>,
+}
+
+impl<T: Clone + Send + 'static> QueryBatcher<T> {
+    /// Creates a batcher whose callers wait for at most `timeout`.
+    pub fn new(timeout: Duration) -> Self {
+        Self {
+            timeout,
+            batcher: Arc::default(),
+        }
+    }
+
+    /// Returns the result of `query`, or of another query with the same `key` that started after this call. The query
+    /// is not part of the caller's transaction.
+    ///
+    /// # Errors
+    /// Returns the query's error, or [`StoreError::Unavailable`] if the timeout expires.
+    pub async fn run(
+        &self,
+        key: String,
+        query: impl Future<Output = QueryResult<T>> + Send + 'static,
+    ) -> QueryResult<T> {
+        let mut query = query.boxed();
+        // The batch's task must choose the same connection pool as the caller would.
+        if request_transaction::is_outside() {
+            query = request_transaction::outside(query).boxed();
+        }
+        let response = self.batcher.submit(key, query, Arc::new(run_newest_query::<T>));
+        match tokio::time::timeout(self.timeout, response).await {
+            Ok(Ok(result)) => result?,
+            Ok(Err(_)) => Err(StoreError::Internal("a batch returned no result".into())),
+            Err(_) => Err(StoreError::Unavailable("timed out waiting for a response".into())),
+        }
+    }
+}
+
+fn run_newest_query<T: Clone + Send + 'static>(mut queries: Vec<Query<T>>) -> Query<Vec<QueryResult<T>>> {
+    let callers = queries.len();
+    let newest = queries.pop();
+    Box::pin(async move {
+        match newest {
+            Some(query) => Ok(vec![query.await; callers]),
+            None => Ok(Vec::new()),
+        }
+    })
 }
 
 #[cfg(test)]
@@ -268,5 +334,42 @@ mod tests {
         let result = tokio::time::timeout(2 * SLOW_BATCH, later.join()).await;
         assert_eq!(result.unwrap().unwrap().unwrap(), 2);
         assert!(!hung.is_finished());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn identical_queries_share_a_result_that_is_newer_than_their_calls() {
+        let database = FakeDatabase::new();
+        let queries = QueryBatcher::new(10 * SLOW_BATCH);
+        let mut calls = Vec::new();
+        for item in [1, BAD, BAD] {
+            let queries = queries.clone();
+            let query = database.clone().statement(vec![item]);
+            let call = async move { queries.run("key".into(), query).await };
+            calls.push(Tasks::new("test").spawn("call", call));
+            settle().await;
+        }
+        database.finish_all().await;
+        assert_eq!(calls.remove(0).join().await.unwrap().unwrap(), [2]);
+        for call in calls {
+            assert!(matches!(call.join().await.unwrap(), Err(StoreError::BadQuery(_))));
+        }
+        assert_eq!(database.statements(), [[1], [BAD]]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_query_that_times_out_leaves_no_key() {
+        let queries = QueryBatcher::<u32>::new(SLOW_BATCH / 2);
+        let result = queries.run("key".into(), std::future::pending()).await;
+        assert!(matches!(result, Err(StoreError::Unavailable(_))), "{result:?}");
+        settle().await;
+        assert!(queries.batcher.queues.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_query_of_a_request_may_use_the_pool_for_requests() {
+        let queries = QueryBatcher::new(SLOW_BATCH);
+        let call = || queries.run("key".into(), async { Ok(request_transaction::is_outside()) });
+        assert!(request_transaction::outside(call()).await.unwrap());
+        assert!(!call().await.unwrap());
     }
 }

@@ -28,7 +28,6 @@ mod batcher;
 mod blueprints;
 mod children;
 mod clock;
-mod coalescer;
 mod commit_markers;
 mod concurrent_index;
 mod dependencies;
@@ -56,6 +55,7 @@ mod heal_rounds;
 mod health_records;
 mod hold;
 mod hook_events;
+mod host_changes;
 mod idempotency_keys;
 mod identity;
 mod identity_providers;
@@ -78,6 +78,7 @@ mod pool;
 mod primary_changes;
 mod probe;
 mod progress;
+mod promotion;
 mod protection;
 mod provider_context;
 mod queue;
@@ -119,17 +120,17 @@ pub use authority::{
     Authority, FilterKey, ObjectAuthority, ObjectId, WritableAccount, WritableCluster, WritableResource, WritableScope,
     WritableTenant,
 };
+pub use batcher::QueryBatcher;
 pub use blueprints::{BlueprintChange, NewBlueprint, PlanRead, StoredBlueprint};
 pub use children::{COMPONENT_LABEL, NodeInstances};
 pub use clock::ClockState;
-pub use coalescer::Coalescer;
 pub use commit_markers::MarkerExpiry;
 pub use dependencies::{ComputedDependency, NewDependency};
 pub use deployment_groups::{GroupChange, GroupMember, GroupMembers};
 pub use deployments::{DeploymentChange, NewDeployment, NewInstance, NewNode};
 pub use directories::{
-    DirectoryCommit, DirectoryHead, DirectoryLease, DirectoryMirror, DirectoryRequest, HistoryConditions,
-    ObjectLocation, ReplacedVersion, StoredObject,
+    DirectoryActivity, DirectoryCommit, DirectoryCounters, DirectoryHead, DirectoryLease, DirectoryMirror,
+    DirectoryRequest, HistoryConditions, ObjectLocation, ReplacedVersion, StoredObject,
 };
 pub use dump::{DumpReader, FileOwner, TableSchema};
 pub use encrypted_values::{EncryptedValueKind, EncryptedValueLocation};
@@ -150,6 +151,7 @@ pub use heal_rounds::{HealCheck, HealKey, HealRecordChange, HealRound};
 pub use health_records::{Assessor, HealthAssessment, HealthChange, HealthRecord, StaleDeployments};
 pub use hold::{HeldExecution, HeldPolicies, HeldSchedule, HeldWork};
 pub use hook_events::ClaimedHookEvent;
+pub use host_changes::{HostCache, HostChanges};
 pub use idempotency_keys::{IdempotencyKey, StoredResponse};
 pub use identity::{DatabaseActivity, DatabaseIdentity, IdentityCheck, IdentityGuard, IdentityRow};
 pub use identity_providers::StoredLdapSettings;
@@ -195,5 +197,5 @@ pub use used_secrets::{MaskFilter, MaskFingerprint, MaskSource, MaskSubject, Mas
 pub use users::{AccountSource, UserChange, UserRow};
 pub use webhook_deliveries::{AttemptResult, ClaimedDelivery};
 pub use webhooks::{NewWebhook, StoredWebhook};
-pub use work_statistics::{ExecutionResults, WorkStatistics};
+pub use work_statistics::{ExecutionResults, HostCounts, WorkStatistics};
 pub use worker_leases::{NewLease, TaskLease};
