@@ -6,6 +6,7 @@
 mod agent_networks;
 mod agent_removal;
 mod api_probe;
+mod application;
 mod backlog;
 mod backup;
 mod bootstrap;

@@ -4,254 +4,74 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
-use axum::Router;
-use conclave_agent_manager::{AgentManager, AgentManagerOptions};
-use conclave_auth::{Authenticator, Oidc};
-use conclave_config::{NodeConfig, StatusContract};
+use anyhow::Result;
+use conclave_config::NodeConfig;
 use conclave_drill::{DrillSchedule, DrillTarget};
-use conclave_executor::{Executor, ExecutorOptions};
-use conclave_fileserver::FileServer;
-use conclave_messaging::{BrokerAddress, BrokerCredentials};
-use conclave_metrics::{Metrics, MetricsOptions};
-use conclave_operations::Sandboxes;
-use conclave_plugins::PluginEnvironments;
-use conclave_rest::RestParts;
 use conclave_runtime::Tasks;
-use conclave_services::Services;
-use conclave_snapshots::{SnapshotOptions, Snapshots};
-use conclave_workdirs::Workdirs;
-use conclave_worker::ManagementWorker;
-use tokio::sync::watch;
 
 use super::control_plane::ControlPlane;
 use super::health::Health;
 use super::storage::Storage;
-use super::{Components, Startup, workflow_settings};
+use super::{Components, Startup};
+use crate::application::{self, Api, Application, ApplicationInputs, ClusterInputs, WorkerStart};
 use crate::view::RaftView;
-use crate::{data_dir, operations, view};
+use crate::{operations, view};
 
-/// The components that run workflows and collect the metrics of hosts.
-pub(super) struct Application {
-    live_managers: watch::Receiver<Vec<String>>,
-    agent_manager: Arc<AgentManager>,
-    environments: PluginEnvironments,
-    pub(super) workdirs: Workdirs,
-    pub(super) sandboxes: Arc<Sandboxes>,
-    pub(super) worker: ManagementWorker,
-    pub(super) executor: Executor,
-    pub(super) metrics: Arc<Metrics>,
-}
-
-impl Application {
-    pub(super) async fn start(startup: &Startup<'_>, control_plane: &ControlPlane, storage: &Storage) -> Result<Self> {
-        let config = startup.config;
-        let services = &startup.tasks.services;
-        let consensus = &control_plane.consensus;
-        let store = &storage.store;
-        let live_managers = view::live_managers(consensus, services);
-        let brokers = if config.testing.database_only {
-            view::constant(Vec::new(), services)
-        } else {
-            view::brokers(consensus, services)
-        };
-        let agent_manager = start_agent_manager(startup, control_plane, storage, brokers.clone());
-
-        let sandboxes = operations::sandboxes(config, startup.program)?;
-        for (protection, reason) in sandboxes.missing() {
-            tracing::warn!(protection, "{reason}");
-        }
-        let environments = operations::environments(config, &sandboxes, store, &storage.files, services)?;
-        let worker_options = operations::worker_options(
-            config,
-            startup.identity,
-            startup.program,
-            consensus,
-            environments.clone(),
-        )?;
-        let started_worker = ManagementWorker::start(worker_options, &startup.tasks.stores).await;
-        let (worker, inherited) = started_worker.context("start the management worker")?;
-        let lost_entry_dirs = consensus.lost_entry_dirs();
-        let workdirs = operations::workdirs(config, &sandboxes, store, &storage.files, &lost_entry_dirs, services)?;
-
-        let executor_options = ExecutorOptions {
-            manager_name: config.node.name.clone(),
-            settings: startup.settings.live(workflow_settings),
-            spread_operations: config.workflows.spread_operations,
-            agent_manager: Arc::clone(&agent_manager),
-            concurrent_operations: config.workflows.concurrent_operations,
-            store: store.clone(),
-            secrets: storage.secrets.clone(),
-            worker: worker.clone(),
-            workdirs: workdirs.clone(),
-            logs: storage.messaging.sink.clone(),
-            lookup: Arc::new(conclave_services::StoredResources {
-                store: store.clone(),
-                secrets: storage.secrets.clone(),
-            }),
-            hooks_file: startup.settings.live(|config| config.workflows.hooks_file.clone()),
-            live: live_managers.clone(),
-            drained: view::drained_managers(consensus, services),
-        };
-        let executor = Executor::start(executor_options, inherited, services);
-        startup.settings.start_hook_activation(store, services);
-
-        let metrics = start_metrics(startup, storage, &executor, &workdirs, brokers, live_managers.clone());
-        operations::start_probe(worker.clone(), services);
-        Ok(Self {
-            live_managers,
-            agent_manager,
-            environments,
-            workdirs,
-            sandboxes,
-            worker,
-            executor,
-            metrics,
-        })
+fn application_inputs<'a>(startup: &'a Startup<'_>, storage: &'a Storage) -> ApplicationInputs<'a> {
+    ApplicationInputs {
+        config: startup.config,
+        settings: &startup.settings,
+        program: startup.program,
+        identity: startup.identity,
+        tasks: &startup.tasks.services,
+        store: &storage.store,
+        files: &storage.files,
+        secrets: &storage.secrets,
+        messaging: &storage.messaging,
+        schema: &storage.schema,
     }
 }
 
-fn start_agent_manager(
+pub(super) async fn start(
     startup: &Startup<'_>,
     control_plane: &ControlPlane,
     storage: &Storage,
-    brokers: watch::Receiver<Vec<BrokerAddress>>,
-) -> Arc<AgentManager> {
-    // If the static agent binary is missing, this program is used as the agent. That only works on hosts whose C
-    // library is at least as new.
-    let static_agent = startup.program.with_file_name(conclave_agent_protocol::PROGRAM);
-    let program = if static_agent.exists() {
-        static_agent
+) -> Result<Application> {
+    let services = &startup.tasks.services;
+    let consensus = &control_plane.consensus;
+    let brokers = if startup.config.testing.database_only {
+        view::constant(Vec::new(), services)
     } else {
-        startup.program.to_owned()
+        view::brokers(consensus, services)
     };
-    let options = AgentManagerOptions {
-        store: storage.store.clone(),
-        secrets: storage.secrets.clone(),
-        broker: storage.messaging.broker.clone(),
+    let cluster = ClusterInputs {
+        state_log: consensus,
+        live_managers: view::live_managers(consensus, services),
+        drained_managers: view::drained_managers(consensus, services),
         brokers,
-        networks: view::agent_networks(&control_plane.consensus, &startup.tasks.services),
-        access: BrokerCredentials::for_managers(startup.identity),
-        rest_port: startup.config.ports.internal,
-        program,
-        data_dir: startup.config.data_dir.clone(),
-        require_host_keys: startup.settings.live(|config| config.agents.require_host_keys),
+        networks: view::agent_networks(consensus, services),
+        lost_entry_dirs: &|| consensus.lost_entry_dirs(),
     };
-    AgentManager::start(options, &startup.tasks.services)
+    let inputs = application_inputs(startup, storage);
+    let application = Application::start(&inputs, cluster, WorkerStart::Immediately(&startup.tasks.stores)).await?;
+    startup.settings.start_hook_activation(&storage.store, services);
+    operations::start_probe(application.worker.clone(), services);
+    Ok(application)
 }
 
-fn start_metrics(
-    startup: &Startup<'_>,
-    storage: &Storage,
-    executor: &Executor,
-    workdirs: &Workdirs,
-    brokers: watch::Receiver<Vec<BrokerAddress>>,
-    live_managers: watch::Receiver<Vec<String>>,
-) -> Arc<Metrics> {
-    let config = startup.config;
-    let options = MetricsOptions {
-        identity: startup.identity.clone(),
-        dir: config.data_dir.join("influxdb"),
-        account: config.accounts.influxdb.clone(),
-        retention_days: startup.settings.agreed(|config| config.retention.metrics_days),
-        store: storage.store.clone(),
-        ready: storage.schema.clone(),
-        executor: executor.clone(),
-        resources: workdirs.tree().clone(),
-        brokers,
-        status_port: config.ports.status,
-        internal_port: config.ports.internal,
-        live: live_managers,
-    };
-    if config.testing.database_only {
-        Metrics::unstarted(options)
-    } else {
-        Metrics::start(options, &startup.tasks.services)
-    }
-}
-
-/// The REST API, before any port serves it.
-pub(super) struct Api {
-    pub(super) state: Arc<RestParts>,
-    /// The routes of the REST API and of the file server.
-    pub(super) router: Router,
-}
-
-/// Starts snapshots, authentication, the service layer and monitoring. `is_embedded` is set if the node runs inside
-/// another program.
+/// Starts the API and monitoring. `is_embedded` is set if the node runs inside another program.
 pub(super) fn start_api(
     startup: &Startup<'_>,
     components: &Components,
     health: &Health,
     is_embedded: bool,
 ) -> Result<Api> {
-    let config = startup.config;
-    let services = &startup.tasks.services;
-    let storage = &components.storage;
-    let application = &components.application;
-    let work_dir = data_dir::create_uploads_dir(&config.data_dir)?;
-    data_dir::remove_leftovers(&work_dir, services)?;
-    let snapshots = start_snapshots(startup, components, work_dir.clone());
-    let trusted_proxies = startup.settings.live(|config| config.trusted_proxies.clone());
-    let authenticator = Authenticator::new(storage.store.clone(), services, trusted_proxies)
-        .with_ldap(health.ldap.clone())
-        .with_bootstrap(storage.schema.clone());
-    let file_server = conclave_fileserver::router(FileServer {
-        files: storage.files.clone(),
-        store: storage.store.clone(),
-        authenticator: authenticator.clone(),
-        workdirs: application.workdirs.clone(),
-        work_dir: work_dir.clone(),
-    });
-    let service_layer = Services {
-        plans: conclave_services::PlanCache::default(),
-        agent_manager: Arc::clone(&application.agent_manager),
-        ldap: health.ldap.clone(),
-        oidc: Oidc::new(storage.store.clone(), storage.secrets.clone()),
-        store: storage.store.clone(),
-        secrets: storage.secrets.clone(),
-        executor: application.executor.clone(),
-        logs: storage.messaging.sink.clone(),
-        files: storage.files.clone(),
-        snapshots,
-        cluster: Arc::new(cluster_view(startup, components, health, is_embedded)),
-        workflows: startup.settings.live(|config| config.workflows.clone()),
-        uploads: startup.settings.live(|config| config.uploads.clone()),
-        work_dir,
-    };
-    let state = Arc::new(RestParts {
-        services: service_layer.into(),
-        environments: application.environments.clone(),
-        python_packages: tokio::sync::OnceCell::new(),
-        metrics: Arc::clone(&application.metrics),
-        authenticator,
-        admission: conclave_rest::Admission::default(),
-        bodies: conclave_rest::BodyBudget::default(),
-        list_cache: conclave_rest::ListCache::default(),
-        active_only: startup
-            .settings
-            .live(|config| config.status_contract == StatusContract::ActiveOnly),
-        tasks: services.clone(),
-        shutdown: services.shutdown(),
-    });
-    state.services.start_cleanup(&state.tasks);
+    let inputs = application_inputs(startup, &components.storage);
+    let cluster = Arc::new(cluster_view(startup, components, health, is_embedded));
+    let api = application::start_api(&inputs, &components.application, health.ldap.clone(), cluster)?;
     let registry = &components.control_plane.registry;
-    conclave_monitoring::start(&state.services, &storage.schema, registry, services)?;
-    let router = conclave_rest::router(state.clone()).merge(conclave_rest::traced(file_server));
-    Ok(Api { state, router })
-}
-
-fn start_snapshots(startup: &Startup<'_>, components: &Components, work_dir: PathBuf) -> Snapshots {
-    let options = SnapshotOptions {
-        tree: components.application.workdirs.tree().clone(),
-        node_name: startup.config.node.name.clone(),
-        store: components.storage.store.clone(),
-        files: components.storage.files.clone(),
-        secrets: components.storage.secrets.clone(),
-        work_dir,
-        live: components.application.live_managers.clone(),
-    };
-    Snapshots::start(options, &startup.tasks.services)
+    conclave_monitoring::start(&api.state.services, inputs.schema, registry, inputs.tasks)?;
+    Ok(api)
 }
 
 fn cluster_view(startup: &Startup<'_>, components: &Components, health: &Health, is_embedded: bool) -> RaftView {

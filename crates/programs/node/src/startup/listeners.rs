@@ -14,11 +14,11 @@ use conclave_runtime::{Live, Tasks};
 use conclave_virtual_ip::Endpoint;
 use tokio::net::TcpListener;
 
-use super::application::Api;
 use super::control_plane::ControlPlane;
 use super::health::Health;
 use super::virtual_ip::https_endpoint;
 use super::{Components, Startup};
+use crate::application::Api;
 use crate::report::HealthReporter;
 use crate::{loopback, public_ports};
 

@@ -19,16 +19,15 @@ use conclave_net::{NodeIdentity, ServerTls};
 use conclave_runtime::Tasks;
 use conclave_status_api::StatusCollector;
 use conclave_virtual_ip::VirtualIp;
-use conclave_workflow::Settings;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::application::Application;
 use crate::database::DatabaseBackend;
 use crate::listeners::Listeners;
 use crate::preflight::Preflight;
 use crate::settings::LiveSettings;
 use crate::{log_bundles, public_ports, restart};
-use application::Application;
 use control_plane::{ControlPlane, ControlPlaneSockets};
 use health::{Health, ReporterOptions};
 use listeners::{ApiPorts, ApiRoutes};
@@ -117,7 +116,7 @@ pub(crate) async fn start_node(
         .start_sync(preflight.file, &control_plane.consensus, status, &task_groups.services);
     let (storage, backups) = Storage::start(&startup, &control_plane, listeners.files)?;
     let archive_flush = backups.shutdown_flush();
-    let application = Application::start(&startup, &control_plane, &storage).await?;
+    let application = application::start(&startup, &control_plane, &storage).await?;
     let components = Components {
         control_plane,
         storage,
@@ -184,14 +183,4 @@ fn watch_restart_requests(startup: &Startup<'_>, control_plane: &ControlPlane) -
     );
     services.spawn_event_loop("restart requests", handling);
     receiver
-}
-
-pub(crate) fn workflow_settings(config: &NodeConfig) -> Settings {
-    Settings {
-        max_retries: config.workflows.task_retries,
-        retry_interval: config.workflows.task_retry_interval,
-        lifecycle_retries: config.workflows.subgraph_retries,
-        wait_after_fail: 600.0,
-        is_dry_run: false,
-    }
 }
