@@ -69,3 +69,31 @@ pub struct UpdateBlueprint {
     #[serde(flatten)]
     pub visibility: SetVisibility,
 }
+
+/// The details of the error response for an invalid blueprint.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct BlueprintErrorDetails {
+    pub faults: Vec<BlueprintDiagnostic>,
+}
+
+/// A validation error, with an excerpt of its source.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BlueprintDiagnostic {
+    pub message: String,
+    pub suggestion: Option<String>,
+    pub path: String,
+    pub file: String,
+    /// It is 0 if the position is unknown.
+    pub line: u64,
+    pub column: u64,
+    pub source: Vec<SourceLine>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SourceLine {
+    pub line: u64,
+    pub text: String,
+}

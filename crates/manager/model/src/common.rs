@@ -63,6 +63,17 @@ pub struct Force {
     pub force: bool,
 }
 
+/// The data of an event in the change stream.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ChangeEvent {
+    pub id: String,
+    pub state: Option<String>,
+    pub action: String,
+    /// The resource as its list shows it, unless it has been deleted.
+    pub object: Option<Value>,
+    pub tenant_name: Option<TenantName>,
+}
+
 /// A page of a list.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "List_of_{T}")]

@@ -1,7 +1,8 @@
 //! The requests and responses of the REST API, with typed IDs and states. The database's views decode into the same
 //! types, and the OpenAPI document is derived from them, including their doc comments.
 //!
-//! `serde_json::Value` is for data whose shape users or blueprints decide. This crate does no I/O.
+//! `serde_json::Value` is for data whose shape users or blueprints decide, and for the documents that [`stored`]
+//! describes. This crate does no I/O.
 
 #[macro_use]
 mod string_enum;
@@ -29,6 +30,7 @@ mod policy;
 mod schedule;
 mod search;
 mod secret;
+pub mod stored;
 mod task;
 mod terminal_text;
 mod webhook;

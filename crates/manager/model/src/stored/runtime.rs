@@ -1,0 +1,92 @@
+//! The documents that workflows and operations read and write.
+
+use serde::Deserialize;
+use serde_json::Value;
+
+/// The `system_properties` of a node instance.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct SystemProperties {
+    #[serde(deserialize_with = "super::if_valid")]
+    pub service_state: Option<ServiceCondition>,
+    pub status: CheckResult,
+    pub configuration_drift: CheckResult,
+}
+
+string_enum! {
+    /// The state of a started instance whose service does not run.
+    ServiceCondition { Stopped = "stopped", Failed = "failed", }
+}
+
+/// The result of `check_status` or `check_drift`.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct CheckResult {
+    #[serde(deserialize_with = "super::if_valid")]
+    pub ok: Option<bool>,
+    pub result: Value,
+}
+
+/// One of the `steps` of a deployment update.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct UpdateStep {
+    #[serde(deserialize_with = "super::if_valid")]
+    pub action: Option<StepAction>,
+    pub entity_type: String,
+    /// The keys and indexes that lead to the entity, starting at its section of the plan.
+    pub entity_id: Vec<Value>,
+}
+
+string_enum! {
+    #[derive(Copy)]
+    StepAction { Add = "add", Remove = "remove", Modify = "modify", }
+}
+
+/// The `parameters` of a task in an execution's graph.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct TaskParameters<'a> {
+    pub instance: &'a str,
+    pub operation: &'a str,
+    /// The ID of the task's subgraph in a built-in workflow.
+    pub parent: Option<&'a str>,
+    /// The ID of the task's subgraph in a workflow in Python.
+    pub containing_subgraph: Option<&'a str>,
+}
+
+/// One of the `error_causes` of an event.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct ErrorCause<'a> {
+    #[serde(rename = "type")]
+    pub type_name: &'a str,
+    pub message: &'a str,
+    pub traceback: &'a str,
+}
+
+/// The parameters of the built-in workflows that decide which instances are deleted.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct DeletionParameters {
+    pub recursive: bool,
+    pub abort_started: bool,
+    pub force_reinstall: bool,
+    pub full_rollback: bool,
+    pub scale_compute: bool,
+    pub scalable_entity_name: String,
+    delta: Value,
+    #[serde(deserialize_with = "super::if_valid")]
+    pub node_instance_id: Option<String>,
+    pub node_ids: Vec<Value>,
+    pub node_instance_ids: Vec<Value>,
+    pub type_names: Vec<Value>,
+}
+
+impl DeletionParameters {
+    /// Returns the number of instances that `scale` adds. `cfy` sends it as a string.
+    pub fn delta(&self) -> i64 {
+        let from_text = || self.delta.as_str()?.parse().ok();
+        self.delta.as_i64().or_else(from_text).unwrap_or(1)
+    }
+}
