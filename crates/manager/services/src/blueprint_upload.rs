@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use conclave_archive::ArchiveKind;
+use conclave_model::stored::{self, PlanMetadata};
 use conclave_model::{
     Blueprint, BlueprintId, BlueprintState, ErrorCode, Execution, New, UploadBlueprint, UploadExecution, non_empty,
 };
@@ -145,9 +146,10 @@ impl Session {
         let dir = work_dir.path().join("unpacked");
         let (kind, root) = unpack_blueprint(&reader.tenant, archive, dir).await?;
         let parsed = Box::pin(self.parse_directory(&root, &main_file_name, Catalog::Use)).await;
+        let metadata: PlanMetadata = parsed.as_ref().map(stored::read).unwrap_or_default();
         let (plan, unpacked) = match parsed {
             Ok(plan) => {
-                labels = labels.with_declared(&plan["blueprint_labels"])?;
+                labels = labels.with_declared(&metadata.blueprint_labels)?;
                 (Ok(plan), Some(Unpacked { kind, root, work_dir }))
             }
             Err(error) if options.async_upload && error.code == ErrorCode::InvalidBlueprint => (
@@ -161,11 +163,7 @@ impl Session {
             id: id.to_owned(),
             visibility: visibility.unwrap_or_default(),
             main_file_name,
-            description: plan
-                .as_ref()
-                .ok()
-                .and_then(|plan| plan["description"].as_str())
-                .map(str::to_owned),
+            description: metadata.description,
             plan,
             labels: labels.created_by(&reader.user),
             upload_execution: ExecutionId(Uuid::new_v4()),

@@ -1,27 +1,30 @@
 //! Computes how a deployment update changes the default schedules that blueprints declare.
 
-use conclave_blueprint::Value as PlanValue;
-use conclave_executor::{UpdateDeploymentRequest, UpdatePlan};
-use conclave_model::{BlueprintId, Deployment, ErrorCode, Schedule, TenantName};
+use conclave_executor::UpdateDeploymentRequest;
+use conclave_model::stored::{DeclaredSettings, PlanMetadata};
+use conclave_model::{BlueprintId, Deployment, ErrorCode, JsonObject, Schedule, ScheduleId, TenantName};
 use conclave_runtime::clock;
-use conclave_store::{ListQuery, TenantScope};
+use conclave_schedules::Rule;
+use conclave_store::{ListQuery, ScheduleSpec, TenantScope};
 use serde_json::{Value, json};
 
+use crate::deployment_factory::read_section;
 use crate::schedule_spec::parse_default_schedules;
-use crate::{Error, Result, Services};
+use crate::{Error, Result, Services, Session};
 
-async fn declared_schedules(service: &Services, tenant: &TenantName, blueprint: &BlueprintId) -> Result<Value> {
+async fn declared_schedules(service: &Services, tenant: &TenantName, blueprint: &BlueprintId) -> Result<JsonObject> {
     let plan = service.plan(tenant, blueprint).await?;
-    Ok(PlanValue::from(plan.deployment_settings).to_json()["default_schedules"].take())
+    let settings: DeclaredSettings = read_section(&plan.deployment_settings);
+    Ok(settings.default_schedules)
 }
 
 /// Returns the rows of the schedules to create and the IDs of the schedules to delete. A schedule that both blueprints
 /// declare identically is left as it is, including any changes made by users.
 pub(crate) async fn changes(
-    service: &Services,
+    service: &Session,
     request: &UpdateDeploymentRequest,
     deployment: &Deployment,
-    update_plan: &UpdatePlan,
+    plan: &PlanMetadata,
 ) -> Result<(Vec<Value>, Vec<String>)> {
     let tenant = &request.reader.tenant;
     let blueprint = request
@@ -29,32 +32,50 @@ pub(crate) async fn changes(
         .blueprint_id
         .as_ref()
         .unwrap_or(&deployment.blueprint_id);
-    let plan = update_plan.plan();
     if *blueprint == deployment.blueprint_id {
         return Ok(Default::default());
     }
     let old = declared_schedules(service, tenant, &deployment.blueprint_id).await?;
     let new = declared_schedules(service, tenant, blueprint).await?;
-    let mut created = parse_default_schedules(&plan["deployment_settings"], &plan["workflows"], clock::now())?;
-    created.retain(|(id, _)| old[id.as_str()] != new[id.as_str()]);
+    let has_workflow = |name: &str| plan.workflows.contains_key(name);
+    let is_changed = |id: &str| old.get(id) != new.get(id);
+    let mut created = parse_default_schedules(&plan.deployment_settings, has_workflow, clock::now())?;
+    created.retain(|(id, _)| is_changed(id));
     let query = ListQuery::all(TenantScope::All)
         .with("tenant_name", tenant)
         .with("deployment_id", &request.deployment);
     let existing = service.store.find::<Schedule>(&query).await?;
     let existing = existing.iter().map(|schedule| &*schedule.id);
-    let deleted: Vec<String> = existing.filter(|id| old[id] != new[id]).map(str::to_owned).collect();
-    if let Some(id) = deleted.iter().find(|id| old[id].is_null()) {
+    let deleted: Vec<String> = existing.filter(|id| is_changed(id)).map(str::to_owned).collect();
+    if let Some(id) = deleted.iter().find(|id| !old.contains_key(*id)) {
         let message = format!(
             "blueprint {blueprint} declares a schedule `{id}`, but the deployment already has a schedule with that \
              name: delete it first"
         );
         return Err(Error::new(ErrorCode::InvalidBlueprint, message));
     }
-    let rows = created.into_iter().map(|(id, spec)| json!({
+    if !created.is_empty() && !service.may_arrange_workflows(&deployment.labels).await? {
+        for (_, schedule) in &mut created {
+            schedule.enabled = false;
+        }
+    }
+    let rows = created.iter().map(|(id, spec)| schedule_row(id, spec));
+    Ok((rows.collect::<Result<_>>()?, deleted))
+}
+
+fn schedule_row(id: &ScheduleId, spec: &ScheduleSpec) -> Result<Value> {
+    let (recurrence, count, weekdays) = match serde_json::from_value(spec.rule.clone())? {
+        Rule::Repeated {
+            recurrence,
+            count,
+            weekdays,
+        } => (recurrence, count, weekdays),
+        Rule::Calendar { .. } => (None, None, None),
+    };
+    Ok(json!({
         "id": id, "workflow": spec.workflow, "parameters": spec.parameters, "execution_arguments": spec.arguments,
-        "since": spec.since, "until": spec.until, "recurrence": spec.rule["recurrence"], "count": spec.rule["count"],
-        "weekdays": spec.rule["weekdays"], "rule": spec.rule, "slip": spec.slip, "stop_on_fail": spec.stop_on_fail,
-        "enabled": spec.enabled, "next_occurrence": spec.next,
-    }));
-    Ok((rows.collect(), deleted))
+        "since": spec.since, "until": spec.until, "recurrence": recurrence, "count": count, "weekdays": weekdays,
+        "rule": spec.rule, "slip": spec.slip, "stop_on_fail": spec.stop_on_fail, "enabled": spec.enabled,
+        "next_occurrence": spec.next,
+    }))
 }

@@ -9,6 +9,7 @@ use conclave_blueprint::functions::contains_calls;
 use conclave_blueprint::{Map as PlanMap, Value as PlanValue};
 use conclave_executor::Audience;
 use conclave_executor::{Assumptions, DeploymentData, ReplayableSuffix, new_dependencies, new_instances, new_node};
+use conclave_model::stored::{self, DeclaredLabels, DeclaredPlugin, DeclaredSettings};
 use conclave_model::{
     BlueprintId, DeploymentGroupId, DeploymentId, DeploymentSettings, ErrorCode, Label, New, SiteName, non_empty,
 };
@@ -16,6 +17,8 @@ use conclave_runtime::clock;
 use conclave_store::COMPONENT_LABEL;
 use conclave_store::{DeploymentInfo, NewDeployment, StoreError, StoredBlueprint, TenantUser, Visibility};
 use conclave_types::ExecutionId;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use unicode_normalization::UnicodeNormalization;
 use uuid::Uuid;
@@ -37,6 +40,19 @@ pub(crate) struct DeploymentFactory {
     cached: Arc<CachedPlan>,
     /// Whether a collision among a few instance IDs is left to the database's unique index.
     is_optimistic: bool,
+}
+
+/// The fields of a new deployment whose intrinsic functions are evaluated once, when it is created.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct EvaluatedFields {
+    labels: DeclaredLabels,
+    display_name: Option<String>,
+}
+
+/// Reads a mapping of a plan as one of the types of [`stored`].
+pub(crate) fn read_section<T: DeserializeOwned + Default>(section: &PlanMap) -> T {
+    stored::read(&PlanValue::from(section.clone()).to_json())
 }
 
 impl Session {
@@ -75,10 +91,8 @@ impl DeploymentFactory {
         &self.blueprint
     }
 
-    /// Returns the blueprint's `deployment_settings` entry with this name, if it is a string.
-    pub(crate) fn setting(&self, name: &str) -> Option<String> {
-        let settings = PlanValue::from(self.cached.plan.deployment_settings.clone()).to_json();
-        settings[name].as_str().map(str::to_owned)
+    pub(crate) fn declared_settings(&self) -> DeclaredSettings {
+        read_section(&self.cached.plan.deployment_settings)
     }
 
     /// Builds and stores one deployment. Like [`Self::build_deployment`], it needs its own thread.
@@ -147,18 +161,13 @@ impl DeploymentFactory {
             .iter()
             .chain(plan.host_agent_plugins_to_install.iter())
         {
-            let field = |key| {
-                plugin
-                    .0
-                    .get(key)
-                    .and_then(PlanValue::as_str)
-                    .filter(|field| !field.trim().is_empty())
-            };
-            let needs_install = plugin.0.get("install").is_some_and(|install| install.to_json() == true);
-            let package = field("package_name").filter(|package| needs_install && *package != BUILT_INTO_AGENTS);
-            let (Some(package), None, version) = (package, field("source"), field("package_version")) else {
+            let plugin: DeclaredPlugin = read_section(&plugin.0);
+            let package = plugin.package_name.as_str();
+            let has_source = !plugin.source.trim().is_empty();
+            if !plugin.install || has_source || package.trim().is_empty() || package == BUILT_INTO_AGENTS {
                 continue;
-            };
+            }
+            let version = Some(plugin.package_version.as_str()).filter(|version| !version.trim().is_empty());
             let uploads = service.store.plugins_usable(tenant, Some(package)).await?;
             if !uploads
                 .iter()
@@ -231,19 +240,20 @@ impl DeploymentFactory {
             resource_tags: section(&planned.plan.resource_tags),
         };
         service.check_secret_inputs(&self.cached.plan, &info).await?;
+        let settings: DeclaredSettings = read_section(&planned.plan.deployment_settings);
         let declared = json!({
             "labels": section(&planned.plan.labels),
-            "display_name": section(&planned.plan.deployment_settings)["display_name"],
+            "display_name": settings.display_name,
         });
         let declared = evaluate_at_creation(service, reader, &info, declared).await?;
-        let labels = requested_labels.with_declared(&declared["labels"])?;
+        let declared: EvaluatedFields = stored::read(&declared);
+        let labels = requested_labels.with_declared(&declared.labels)?;
         service.check_parents(&labels).await?;
         service.check_required_capabilities(&planned.plan, &labels).await?;
-        let chosen_name =
-            non_empty(request.display_name).or_else(|| declared["display_name"].as_str().map(str::to_owned));
+        let chosen_name = non_empty(request.display_name).or(declared.display_name);
         let chosen_name = chosen_name.filter(|name| !name.is_empty());
         let private_owner = service.owner_of_private_parent(&labels).await?;
-        let workflows = section(&planned.plan.workflows);
+        let has_workflow = |name: &str| planned.plan.workflows.contains_key(name);
         let mut new = NewDeployment {
             tenant: service.writable_tenant()?,
             id: id.to_owned(),
@@ -255,9 +265,9 @@ impl DeploymentFactory {
             inputs: info.inputs,
             outputs: info.outputs,
             capabilities: info.capabilities,
-            schedules: parse_default_schedules(&section(&planned.plan.deployment_settings), &workflows, clock::now())?,
-            workflows,
-            default_groups: default_groups(&section(&planned.plan.deployment_settings))?,
+            schedules: parse_default_schedules(&settings, has_workflow, clock::now())?,
+            workflows: section(&planned.plan.workflows),
+            default_groups: default_groups(&settings)?,
             groups: section(&planned.plan.groups),
             scaling_groups: section(&planned.plan.scaling_groups),
             site: site.map(|name| name.into_inner().0),
@@ -278,19 +288,14 @@ impl DeploymentFactory {
     }
 }
 
-fn default_groups(settings: &Value) -> Result<Vec<DeploymentGroupId>> {
+fn default_groups(settings: &DeclaredSettings) -> Result<Vec<DeploymentGroupId>> {
     let parse_id = |id: &Value| {
         let id = id.as_str().map_or_else(|| id.to_string(), str::to_owned);
         let id = New::<DeploymentGroupId>::parse(id)
             .map_err(|error| Error::bad_request(format!("default_groups: {error}")))?;
         Ok(id.into_inner())
     };
-    settings["default_groups"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(parse_id)
-        .collect()
+    settings.default_groups.iter().map(parse_id).collect()
 }
 
 /// Evaluates the intrinsic functions in the fields of a new deployment that are stored as plain values. The functions

@@ -210,7 +210,8 @@ fn with_group_defaults(
             .iter()
             .fold(template, |text, (name, value)| text.replace(name, value)))
     };
-    let template = match (non_empty(member.id), factory.setting("id_template")) {
+    let declared = factory.declared_settings();
+    let template = match (non_empty(member.id), declared.id_template) {
         (None, Some(template)) if !template.contains("{uuid}") && !template.contains("{count}") => {
             return Err(Error::conflict(format!(
                 "id_template of blueprint {}: {template} would give all deployments the same ID; it must contain \
@@ -223,7 +224,7 @@ fn with_group_defaults(
     let defaults = group.default_inputs.as_object().cloned().unwrap_or_default();
     settings.inputs = defaults.into_iter().chain(settings.inputs).collect();
     settings.display_name = non_empty(settings.display_name)
-        .or_else(|| factory.setting("display_name"))
+        .or_else(|| declared.display_name.as_str().map(str::to_owned))
         .map(fill)
         .transpose()?;
     Ok((New::parse(fill(template)?)?, settings))

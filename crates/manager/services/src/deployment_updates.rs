@@ -2,6 +2,7 @@
 
 use conclave_auth::Permission;
 use conclave_executor::{ExecutionGroupRequest, UpdateDeploymentRequest, UpdatePlan};
+use conclave_model::stored::{self, PlanMetadata};
 use conclave_model::{
     Deployment, DeploymentId, DeploymentUpdate, ErrorCode, NodeInstanceId, StartUpdate, Strictness, UpdateId,
 };
@@ -128,16 +129,12 @@ impl Session {
             return Err(Error::bad_request(format!("reset_inputs: there is no input {name}")));
         }
         input_references::check(self, &request.reader, &plan.references).await?;
+        let metadata: PlanMetadata = stored::read(plan.plan());
         let labels = Labels::default()
-            .with_declared(&plan.plan()["labels"])?
+            .with_declared(&metadata.labels)?
             .without(&current.labels);
         self.check_parents(&labels).await?;
-        let (mut schedules, former_schedules) = default_schedules::changes(self, &request, &current, &plan).await?;
-        if !schedules.is_empty() && !self.may_arrange_workflows(&current.labels).await? {
-            for schedule in &mut schedules {
-                schedule["enabled"] = false.into();
-            }
-        }
+        let (schedules, former_schedules) = default_schedules::changes(self, &request, &current, &metadata).await?;
         if plan.inputs != current.inputs {
             self.record_sent_secrets(&request.deployment, &plan.inputs).await?;
         }

@@ -1,6 +1,7 @@
 //! Converts blueprint validation errors to JSON with source excerpts, for clients that display them.
 
 use conclave_blueprint::{Diagnostic, Import, Resolver};
+use conclave_model::{BlueprintDiagnostic, SourceLine};
 use conclave_types::mask_url_credentials;
 use serde_json::{Value, json};
 
@@ -21,22 +22,25 @@ pub(crate) fn diagnostics_json(diagnostics: &[Diagnostic], resolver: &dyn Resolv
     let mut diagnostics: Vec<&Diagnostic> = diagnostics.iter().collect();
     diagnostics.sort_by_key(|diagnostic| (&diagnostic.file, diagnostic.line, diagnostic.column));
     let to_json = |diagnostic: &&Diagnostic| {
-        json!({
-            "message": diagnostic.message,
-            "suggestion": diagnostic.suggestion,
-            "path": diagnostic.path,
-            "file": diagnostic.file,
-            "line": diagnostic.line,
-            "column": diagnostic.column,
-            "source": source_excerpt(diagnostic, resolver),
+        json!(BlueprintDiagnostic {
+            message: diagnostic.message.clone(),
+            suggestion: diagnostic.suggestion.clone(),
+            path: diagnostic.path.clone(),
+            file: diagnostic.file.clone(),
+            line: diagnostic.line.into(),
+            column: diagnostic.column.into(),
+            source: source_excerpt(diagnostic, resolver),
         })
     };
     diagnostics.iter().map(to_json).collect()
 }
 
 /// Returns the number and text of the error's line, and of the surrounding lines if the file is part of the upload.
-fn source_excerpt(diagnostic: &Diagnostic, resolver: &dyn Resolver) -> Vec<Value> {
-    let line = |number: usize, text: &str| json!({"line": number, "text": mask_url_credentials(text)});
+fn source_excerpt(diagnostic: &Diagnostic, resolver: &dyn Resolver) -> Vec<SourceLine> {
+    let line = |number: usize, text: &str| SourceLine {
+        line: number as u64,
+        text: mask_url_credentials(text),
+    };
     let number = diagnostic.line as usize;
     if number == 0 {
         return Vec::new();

@@ -1,11 +1,12 @@
 //! Labels of blueprints and deployments. Parses them from requests and blueprints, and converts them to the form that
 //! is stored and returned by the API.
 
+use conclave_model::stored::DeclaredLabels;
 use conclave_model::{JsonObject, Label};
 use conclave_runtime::clock;
 use conclave_store::COMPONENT_LABEL;
 use conclave_store::PROTECTION_LABEL;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use unicode_normalization::UnicodeNormalization;
 
 use crate::{Error, Result};
@@ -91,9 +92,9 @@ impl Labels {
     }
 
     /// Adds the labels that a blueprint declares: `{"env": {"values": ["prod"]}}`.
-    pub(crate) fn with_declared(mut self, declared: &Value) -> Result<Self> {
-        for (key, entry) in declared.as_object().unwrap_or(&Map::new()) {
-            self.add_all(key, &entry["values"])?;
+    pub(crate) fn with_declared(mut self, declared: &DeclaredLabels) -> Result<Self> {
+        for (key, entry) in &declared.0 {
+            self.add_all(key, &entry.values)?;
         }
         self.remove_key(PROTECTION_MARKER_KEY);
         Ok(self)
@@ -248,7 +249,8 @@ mod tests {
     #[test]
     fn parses_both_request_formats() {
         let labels = parse(json!([{"Team": "roses"}, {"tier": ["a", "b"]}, {"key": "tier", "value": "a"}])).unwrap();
-        let labels = labels.with_declared(&json!({"soil": {"values": ["clay"]}})).unwrap();
+        let declared = conclave_model::stored::read(&json!({"soil": {"values": ["clay"]}}));
+        let labels = labels.with_declared(&declared).unwrap();
         assert_eq!(labels.values("tier").collect::<Vec<_>>(), ["a", "b"]);
         let stored = labels.created_by("admin");
         let pairs: Vec<_> = stored.iter().map(|label| (&*label.key, &*label.value)).collect();

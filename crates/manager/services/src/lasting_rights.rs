@@ -1,6 +1,7 @@
 //! Keeps an execution from leaving schedules and policies behind, which would start workflows as its user
 //! (docs/security/permissions.md#execution-tokens).
 
+use conclave_model::stored::{self, Entries, NodeGroup};
 use conclave_model::{Deployment, DeploymentId, Label, PolicyAction};
 use conclave_store::{COMPONENT_LABEL, NewDeployment};
 use serde_json::Value;
@@ -51,10 +52,6 @@ impl Session {
 }
 
 fn has_policies(groups: &Value) -> bool {
-    let mut groups = groups.as_object().into_iter().flatten();
-    groups.any(|(_, group)| {
-        group["policies"]
-            .as_object()
-            .is_some_and(|policies| !policies.is_empty())
-    })
+    let groups: Entries<NodeGroup<'_>> = stored::read(groups);
+    groups.values().any(|group| !group.policies.is_empty())
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use conclave_executor::{ExecutionGroupRequest, PropertyMasks, SecretRecorder};
-use conclave_model::{DeploymentId, Modification, NodeInstance, Operation, TenantName};
+use conclave_model::{ChangeEvent, DeploymentId, Modification, NodeInstance, Operation, TenantName};
 use conclave_store::{MaskSubject, StoreError, View};
 use serde::Serialize;
 use serde_json::Value;
@@ -12,6 +12,9 @@ use crate::{Result, Session};
 
 /// An object with values that operations have produced, and that are stored unmasked.
 pub trait HasOperationOutput: View {
+    /// The fields that contain [`Self::output`]. A response without them needs no mask.
+    const OUTPUT_FIELDS: &'static [&'static str];
+
     fn tenant(&self) -> &TenantName;
 
     fn subject(&self) -> MaskSubject;
@@ -20,6 +23,8 @@ pub trait HasOperationOutput: View {
 }
 
 impl HasOperationOutput for NodeInstance {
+    const OUTPUT_FIELDS: &'static [&'static str] = &["runtime_properties", "system_properties"];
+
     fn tenant(&self) -> &TenantName {
         &self.owner.tenant_name
     }
@@ -34,6 +39,8 @@ impl HasOperationOutput for NodeInstance {
 }
 
 impl HasOperationOutput for Modification {
+    const OUTPUT_FIELDS: &'static [&'static str] = &["node_instances", "context"];
+
     fn tenant(&self) -> &TenantName {
         &self.owner.tenant_name
     }
@@ -48,6 +55,8 @@ impl HasOperationOutput for Modification {
 }
 
 impl HasOperationOutput for Operation {
+    const OUTPUT_FIELDS: &'static [&'static str] = &["parameters"];
+
     fn tenant(&self) -> &TenantName {
         &self.tenant_name
     }
@@ -96,11 +105,14 @@ impl Session {
     }
 
     /// Masks the objects in events of the change stream.
-    pub async fn mask_changes<T: HasOperationOutput + Serialize>(&self, changes: &mut [(i64, Value)]) -> Result<()> {
+    pub async fn mask_changes<T: HasOperationOutput + Serialize>(
+        &self,
+        changes: &mut [(i64, ChangeEvent)],
+    ) -> Result<()> {
         let mut slots = Vec::new();
         let mut objects: Vec<T> = Vec::new();
         for (_, change) in changes {
-            if let Some(slot) = change.get_mut("object").filter(|object| !object.is_null()) {
+            if let Some(slot) = &mut change.object {
                 objects.push(serde_json::from_value(slot.take())?);
                 slots.push(slot);
             }

@@ -3,19 +3,13 @@
 use std::collections::{BTreeMap, HashMap};
 
 use conclave_auth::Permission;
+use conclave_model::stored::{self, PlanPlugins};
 use conclave_model::{BlueprintId, ExecutionId, PluginsUpdate, PluginsUpdateId, StartPluginsUpdate, TenantName};
 use conclave_store::{BlueprintDeployment, NewPluginsUpdate, Resource, WorkKind, request_transaction};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::{Error, Result, Session};
-
-/// The keys under which a plan lists plugins.
-const PLUGIN_LIST_KEYS: [&str; 3] = [
-    "deployment_plugins_to_install",
-    "workflow_plugins_to_install",
-    "host_agent_plugins_to_install",
-];
 
 /// The deployments that a global blueprint has outside its own tenant.
 #[derive(Default)]
@@ -186,14 +180,15 @@ fn constraint(request: &StartPluginsUpdate, package: &str, version: &str) -> Opt
 
 /// Returns the plugin packages in a plan, with their versions.
 fn packages(plan: &Value) -> HashMap<String, String> {
-    let listed = PLUGIN_LIST_KEYS
-        .iter()
-        .flat_map(|list| plan[*list].as_array().into_iter().flatten());
-    let package = |plugin: &Value| {
-        let text = |key: &str| plugin[key].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
-        Some((text("package_name")?, text("package_version")?))
-    };
-    listed.filter_map(package).collect()
+    let plan: PlanPlugins = stored::read(plan);
+    let mut plugins = plan.deployment_plugins_to_install;
+    plugins.extend(plan.workflow_plugins_to_install);
+    plugins.extend(plan.host_agent_plugins_to_install);
+    plugins.retain(|plugin| !plugin.package_name.is_empty() && !plugin.package_version.is_empty());
+    plugins
+        .into_iter()
+        .map(|plugin| (plugin.package_name, plugin.package_version))
+        .collect()
 }
 
 #[cfg(test)]

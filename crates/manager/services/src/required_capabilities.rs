@@ -2,17 +2,18 @@
 
 use conclave_blueprint::functions::contains_calls;
 use conclave_blueprint::{Plan, Value as PlanValue};
+use conclave_model::stored::{self, DeclaredOutput, Requirements};
 use serde_json::Value;
 
+use crate::deployment_factory::read_section;
 use crate::labels::{Labels, PARENT_KEY};
 use crate::{Error, Result, Session};
 
 impl Session {
     /// Rejects a deployment for which a `get_environment_capability` call is certain to fail.
     pub(crate) async fn check_required_capabilities(&self, plan: &Plan, labels: &Labels) -> Result<()> {
-        let required = plan.requirements.get("parent_capabilities").map(PlanValue::to_json);
-        let required = required.iter().filter_map(Value::as_array).flatten();
-        let required: Vec<&Value> = required.collect();
+        let requirements: Requirements = read_section(&plan.requirements);
+        let required = requirements.parent_capabilities;
         let Some(first) = required.first() else { return Ok(()) };
         let mut parents = Vec::new();
         for id in labels.values(PARENT_KEY) {
@@ -28,7 +29,7 @@ impl Session {
                  `{PARENT_KEY}`"
             )));
         };
-        let is_missing = |path: &&&Value| !parents.iter().any(|parent| may_provide(&parent.capabilities, path));
+        let is_missing = |path: &&Value| !parents.iter().any(|parent| may_provide(&parent.capabilities, path));
         match required.iter().find(is_missing) {
             Some(path) => Err(Error::bad_request(format!(
                 "the blueprint needs the capability {path}, which the environment {} does not have",
@@ -45,9 +46,10 @@ fn may_provide(capabilities: &Value, path: &Value) -> bool {
     let Some((Value::String(name), keys)) = path.split_first() else {
         return true;
     };
-    let Some(mut value) = capabilities.get(name).map(|capability| &capability["value"]) else {
+    let Some(capability) = capabilities.get(name).map(stored::read::<DeclaredOutput>) else {
         return false;
     };
+    let mut value = capability.value.as_ref().unwrap_or(&Value::Null);
     for key in keys {
         let next = match key {
             Value::String(key) => value.get(key),

@@ -1,7 +1,9 @@
 //! Parses filter rules and search constraints (docs/applications/labels-and-filters.md#filters).
 
+use conclave_model::stored;
 use conclave_model::{ErrorCode, Filter, Search, Strictness};
 use conclave_store::{FilterRule, LabelOperator, ListQuery, Operator, Resource, Store};
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::labels::{Labels, parse_key, parse_value};
@@ -204,15 +206,16 @@ impl SearchTarget {
 
     fn parse_rule(&self, rule: &Value) -> Result<FilterRule> {
         let invalid = |reason: &str| invalid_rule(rule, reason);
-        let text = |name: &str| {
-            rule[name]
-                .as_str()
-                .ok_or_else(|| invalid(&format!("{name} is missing")))
-        };
-        let key = text("key")?;
-        let operator = text("operator")?;
-        let kind = text("type")?;
-        let values = string_list(&rule["values"]).ok_or_else(|| invalid("values must be a list of strings"))?;
+        let requested: RequestedRule = stored::read(rule);
+        let key = requested.key.as_deref().ok_or_else(|| invalid("key is missing"))?;
+        let operator = requested
+            .operator
+            .as_deref()
+            .ok_or_else(|| invalid("operator is missing"))?;
+        let kind = requested.kind.as_deref().ok_or_else(|| invalid("type is missing"))?;
+        let values = requested
+            .values
+            .ok_or_else(|| invalid("values must be a list of strings"))?;
         if rule.as_object().is_some_and(|fields| fields.len() > 4) {
             return Err(invalid("only key, values, operator and type are allowed"));
         }
@@ -361,6 +364,20 @@ fn parse_operator<T: Copy>(operators: &[(&str, T, bool)], name: &str, values: &[
 fn string_list(value: &Value) -> Option<Vec<String>> {
     let items = value.as_array()?.iter();
     items.map(|item| item.as_str().map(str::to_owned)).collect()
+}
+
+/// A filter rule of a request, before validation.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RequestedRule {
+    #[serde(deserialize_with = "stored::if_valid")]
+    key: Option<String>,
+    #[serde(deserialize_with = "stored::if_valid")]
+    operator: Option<String>,
+    #[serde(rename = "type", deserialize_with = "stored::if_valid")]
+    kind: Option<String>,
+    #[serde(deserialize_with = "stored::if_valid")]
+    values: Option<Vec<String>>,
 }
 
 /// Converts rules to the request format, in which they are also stored and returned by the API.

@@ -1,5 +1,6 @@
 //! Parses schedule definitions from requests and blueprints (docs/applications/schedules.md).
 
+use conclave_model::stored::DeclaredSettings;
 use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, ExecutionArguments, PutSchedule, ScheduleId, Strictness, non_empty};
 use conclave_schedules::{Rule, Timetable, parse_schedule_time};
 use conclave_store::ScheduleSpec;
@@ -106,11 +107,10 @@ fn with_defaults(arguments: &ExecutionArguments) -> ExecutionArguments {
 
 /// Parses the default schedules that a blueprint declares for a new deployment with these workflows.
 pub(crate) fn parse_default_schedules(
-    settings: &Value,
-    workflows: &Value,
+    settings: &DeclaredSettings,
+    has_workflow: impl Fn(&str) -> bool,
     now: Timestamp,
 ) -> Result<Vec<(ScheduleId, ScheduleSpec)>> {
-    let schedules = settings["default_schedules"].as_object();
     let parse_schedule = |(id, schedule): (&String, &Value)| {
         let invalid =
             |reason: String| Error::bad_request(format!("deployment_settings.default_schedules.{id}: {reason}"));
@@ -128,12 +128,12 @@ pub(crate) fn parse_default_schedules(
         let request =
             conclave_model::parse("", renamed.collect(), Strictness::Strict).map_err(|error| invalid(error.0))?;
         let spec = new_schedule_spec(request, now).map_err(|error| invalid(error.message))?;
-        match workflows.get(&spec.workflow) {
-            Some(_) => Ok((ScheduleId(id.clone()), spec)),
-            None => Err(invalid(format!("there is no workflow {}", spec.workflow))),
+        if !has_workflow(&spec.workflow) {
+            return Err(invalid(format!("there is no workflow {}", spec.workflow)));
         }
+        Ok((ScheduleId(id.clone()), spec))
     };
-    schedules.into_iter().flatten().map(parse_schedule).collect()
+    settings.default_schedules.iter().map(parse_schedule).collect()
 }
 
 #[cfg(test)]
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn default_schedules_use_blueprint_field_names() {
         let settings = |workflow: &str| {
-            json!({"default_schedules": {"nightly": {
+            let settings = json!({"default_schedules": {"nightly": {
                 "workflow": workflow,
                 "since": "+1 day",
                 "recurrence": "1 d",
@@ -194,9 +194,10 @@ mod tests {
                 "stop_after_fail": true,
                 "workflow_parameters": {"a": 1},
                 "execution_arguments": {"force": true},
-            }}})
+            }}});
+            conclave_model::stored::read::<DeclaredSettings>(&settings)
         };
-        let schedules = parse_default_schedules(&settings("heal"), &json!({"heal": {}}), now()).unwrap();
+        let schedules = parse_default_schedules(&settings("heal"), |name| name == "heal", now()).unwrap();
         let [(id, spec)] = schedules.as_slice() else {
             panic!("{schedules:?}")
         };
@@ -205,7 +206,7 @@ mod tests {
             ("nightly", "2026-01-02T08:00:00Z")
         );
         assert!(spec.stop_on_fail && !spec.enabled && spec.parameters == json!({"a": 1}));
-        let error = parse_default_schedules(&settings("dance"), &json!({}), now())
+        let error = parse_default_schedules(&settings("dance"), |_| false, now())
             .unwrap_err()
             .to_string();
         assert!(
@@ -213,7 +214,7 @@ mod tests {
             "{error}"
         );
         assert!(
-            parse_default_schedules(&json!({}), &json!({}), now())
+            parse_default_schedules(&DeclaredSettings::default(), |_| false, now())
                 .unwrap()
                 .is_empty()
         );

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use conclave_auth::Permission;
+use conclave_model::stored;
 use conclave_model::{
     ExportSecrets, ExportedSecret, ImportSecrets, JsonObject, New, Secret, SecretKey, SecretsImport, Strictness,
     TenantName, non_empty, parse_bool,
@@ -10,6 +11,7 @@ use conclave_model::{
 use conclave_secrets::{Passphrase, ProviderOptions, ValueType};
 use conclave_store::{EncryptedValueKind, ListQuery, NewSecret, ProviderRow, SecretChange, SecretSource, StoreError};
 use conclave_types::Credential;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::secret_schema::validate_and_serialize;
@@ -87,13 +89,12 @@ impl Session {
             overrides: request.override_collisions,
         };
         let mut result = SecretsImport::default();
-        for (index, secret) in request.secrets_list.iter().enumerate() {
-            let mut secret = secret.as_object().cloned().unwrap_or_default();
-            let tenant = secret.get("tenant_name").and_then(Value::as_str);
-            if let Some(other) = tenant.and_then(|tenant| request.tenant_map.get(tenant)) {
-                secret.insert("tenant_name".into(), json!(other));
+        for (index, entry) in request.secrets_list.iter().enumerate() {
+            let mut secret: ImportedSecret<'_> = stored::read(entry);
+            if let Some(other) = request.tenant_map.get(secret.tenant_name) {
+                secret.tenant_name = other.as_str();
             }
-            match import.store(&secret).await? {
+            match import.store(&secret, entry).await? {
                 ImportOutcome::Created => {}
                 ImportOutcome::Collided { tenant, key } => {
                     result.colliding_secrets.entry(tenant.0).or_default().push(key)
@@ -134,6 +135,29 @@ struct Import<'r> {
     overrides: bool,
 }
 
+/// An entry of an import, before validation. A string is empty if the entry has none.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ImportedSecret<'a> {
+    key: &'a str,
+    value: Value,
+    visibility: &'a str,
+    tenant_name: &'a str,
+    is_hidden_value: Value,
+    encrypted: Value,
+    #[serde(deserialize_with = "stored::if_present")]
+    schema: Option<Value>,
+    provider: &'a str,
+    provider_options: JsonObject,
+    creator: &'a str,
+    created_at: &'a str,
+    updated_at: &'a str,
+}
+
+fn non_blank(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.trim().is_empty())
+}
+
 const FIELDS: [&str; 12] = [
     "key",
     "value",
@@ -150,12 +174,12 @@ const FIELDS: [&str; 12] = [
 ];
 
 impl Import<'_> {
-    async fn store(&self, secret: &JsonObject) -> Result<ImportOutcome> {
-        let (new, field_errors) = self.parse(secret).await?;
+    async fn store(&self, secret: &ImportedSecret<'_>, entry: &Value) -> Result<ImportOutcome> {
+        let (new, field_errors) = self.parse(secret, entry).await?;
         if !field_errors.is_empty() {
             return Ok(ImportOutcome::Invalid(field_errors));
         }
-        let tenant = TenantName::from(secret.get("tenant_name").and_then(Value::as_str).unwrap_or_default());
+        let tenant = TenantName::from(secret.tenant_name);
         let key = new.key.clone();
         let writable = self.session.principal.authorize_in(Permission::SecretCreate, &tenant)?;
         match self.session.store.secret_create(&writable, &new).await {
@@ -204,16 +228,10 @@ impl Import<'_> {
     }
 
     /// Parses one secret. Returns the secret to store and all of its validation errors.
-    async fn parse(&self, secret: &JsonObject) -> Result<(NewSecret, FieldErrors)> {
+    async fn parse(&self, secret: &ImportedSecret<'_>, entry: &Value) -> Result<(NewSecret, FieldErrors)> {
         let mut field_errors = FieldErrors::new();
-        let text = |field: &str| {
-            secret
-                .get(field)
-                .and_then(Value::as_str)
-                .filter(|text| !text.trim().is_empty())
-        };
-        let has = |field: &str| secret.get(field).is_some_and(|value| !value.is_null() && *value != "");
-        let provider = text("provider");
+        let has = |field: &str| entry.get(field).is_some_and(|value| !value.is_null() && *value != "");
+        let provider = non_blank(secret.provider);
         let required = [
             "key",
             "is_hidden_value",
@@ -231,10 +249,8 @@ impl Import<'_> {
         if !missing.is_empty() {
             field_errors.insert("missing secret fields".into(), missing.into());
         }
-        let unknown: Vec<&String> = secret
-            .keys()
-            .filter(|field| !FIELDS.contains(&field.as_str()))
-            .collect();
+        let names = entry.as_object().into_iter().flat_map(JsonObject::keys);
+        let unknown: Vec<&String> = names.filter(|field| !FIELDS.contains(&field.as_str())).collect();
         if !unknown.is_empty() {
             field_errors.insert("unknown secret fields".into(), json!(unknown));
         }
@@ -243,8 +259,8 @@ impl Import<'_> {
                 field_errors.insert(field.to_owned(), error.to_string().into());
             }
         };
-        let tenant = &TenantName::from(text("tenant_name").unwrap_or_default());
-        let key = text("key").unwrap_or_default();
+        let tenant = &TenantName::from(non_blank(secret.tenant_name).unwrap_or_default());
+        let key = non_blank(secret.key).unwrap_or_default();
         if has("key") {
             add_error(
                 "key",
@@ -254,7 +270,11 @@ impl Import<'_> {
         if has("tenant_name") {
             add_error("tenant_name", self.authorize_create_in(tenant).await?);
         }
-        let visibility = conclave_model::parse("", json!({"visibility": text("visibility")}), Strictness::Strict);
+        let visibility = conclave_model::parse(
+            "",
+            json!({"visibility": non_blank(secret.visibility)}),
+            Strictness::Strict,
+        );
         let visibility = visibility
             .map_err(Error::from)
             .and_then(|requested| self.session.visibility(&requested));
@@ -262,8 +282,8 @@ impl Import<'_> {
             add_error("visibility", Err(error));
             None
         });
-        let mut flag_of = |field: &str| {
-            let value = secret.get(field).filter(|value| !value.is_null());
+        let mut flag_of = |field: &str, value: &Value| {
+            let value = Some(value).filter(|value| !value.is_null());
             let flag = value.map_or(Some(false), |value| {
                 value.as_bool().or_else(|| parse_bool(value.as_str()?))
             });
@@ -272,24 +292,27 @@ impl Import<'_> {
             }
             flag.unwrap_or(false)
         };
-        let is_hidden = flag_of("is_hidden_value");
-        let encrypted = flag_of("encrypted");
+        let is_hidden = flag_of("is_hidden_value", &secret.is_hidden_value);
+        let encrypted = flag_of("encrypted", &secret.encrypted);
         let mut new = NewSecret {
             key: key.into(),
             is_hidden,
             visibility: visibility.unwrap_or_default(),
             creator: self.session.principal.user.id,
-            schema: secret.get("schema").filter(|schema| schema.is_object()).cloned(),
+            schema: secret.schema.clone().filter(Value::is_object),
             ..NewSecret::default()
         };
-        if let Some(name) = text("creator") {
+        if let Some(name) = non_blank(secret.creator) {
             match self.session.new_owner(Some(&name.to_owned().into())).await {
                 Ok(id) => new.creator = id.unwrap_or(new.creator),
                 Err(error) => add_error("creator", Err(error)),
             }
         }
-        for (field, at) in [("created_at", &mut new.created_at), ("updated_at", &mut new.updated_at)] {
-            if let Some(text) = text(field) {
+        for (field, text, at) in [
+            ("created_at", secret.created_at, &mut new.created_at),
+            ("updated_at", secret.updated_at, &mut new.updated_at),
+        ] {
+            if let Some(text) = non_blank(text) {
                 let parsed = text
                     .parse()
                     .map_err(|error| Error::bad_request(format!("{text:?} is not a valid time: {error}")));
@@ -310,7 +333,7 @@ impl Import<'_> {
         }
         let mut value = None;
         // Clients may pass a value of another type as it is.
-        let exported = secret.get("value").filter(|_| has("value"));
+        let exported = Some(&secret.value).filter(|_| has("value"));
         if let Some(exported) = &exported.map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned)) {
             match self
                 .decrypt_value(tenant, exported, encrypted, new.schema.as_ref())
@@ -333,7 +356,7 @@ impl Import<'_> {
     /// Returns the source of an imported secret. Older exports may contain an unused value beside an external provider.
     async fn source(
         &self,
-        secret: &JsonObject,
+        secret: &ImportedSecret<'_>,
         tenant: &TenantName,
         key: &SecretKey,
         provider: Option<ProviderRow>,
@@ -341,14 +364,13 @@ impl Import<'_> {
     ) -> Result<SecretSource> {
         if let Some(provider) = provider.as_ref().filter(|provider| provider.is_external()) {
             // Only Conclave's exports have the field `schema`, and they name the value type unless it is `string`.
-            let value_type = if secret.contains_key("schema") {
+            let value_type = if secret.schema.is_some() {
                 ValueType::String
             } else {
                 self.session.default_value_type()
             };
-            let given = secret.get("provider_options").and_then(Value::as_object);
-            let given = given.cloned().unwrap_or_default();
-            let options = ProviderOptions::parse(&provider.kind, &given, value_type).map_err(Error::bad_request)?;
+            let given = &secret.provider_options;
+            let options = ProviderOptions::parse(&provider.kind, given, value_type).map_err(Error::bad_request)?;
             return self.session.provider_source(tenant, key, provider, &options).await;
         }
         let value = value.ok_or_else(|| Error::bad_request("a secret with a local provider needs a value"))?;

@@ -125,6 +125,7 @@ impl Subscription {
                 _ => {}
             }
             events.extend(changes.into_iter().map(|(position, change)| {
+                let change = serde_json::json!(change);
                 (
                     position,
                     format!("id: {position}\nevent: {}\ndata: {change}\n\n", kind.name),

@@ -4,7 +4,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use serde_json::Value;
+use conclave_model::ChangeEvent;
+use tokio_postgres::types::Json;
 
 use super::{ListQuery, Resource, conditions};
 use crate::{Store, StoreError, TenantScope};
@@ -96,7 +97,7 @@ impl Store {
         kind: TrackedList,
         scope: &TenantScope,
         positions: &RangeInclusive<i64>,
-    ) -> Result<Vec<(i64, Value)>, StoreError> {
+    ) -> Result<Vec<(i64, ChangeEvent)>, StoreError> {
         let visible = |resource| conditions(resource, &ListQuery::all(scope.clone()));
         let mut object = visible(kind.resource)?;
         let deployment = visible(Resource::DEPLOYMENTS)?.where_clause();
@@ -122,6 +123,11 @@ impl Store {
             object.where_clause(), Resource::DEPLOYMENTS.view()
         );
         let rows = self.client().await?.read(&sql, &object.parameters()).await?;
-        Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+        let mut changes = Vec::new();
+        for row in rows {
+            let Json(change) = row.try_get(1).map_err(StoreError::from_read)?;
+            changes.push((row.get(0), change));
+        }
+        Ok(changes)
     }
 }
