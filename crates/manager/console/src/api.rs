@@ -253,11 +253,6 @@ pub(crate) async fn parse_response<T: DeserializeOwned>(response: axum::response
     serde_json::from_slice(if body.is_empty() { b"null" } else { &body }).map_err(internal)
 }
 
-/// Returns a string field of an object whose shape a blueprint or a form defines, or an empty string.
-pub(crate) fn text<'v>(value: &'v Value, name: &str) -> &'v str {
-    value[name].as_str().unwrap_or_default()
-}
-
 /// Returns the number of items on all pages of a list.
 pub(crate) fn total<T>(list: &List<T>) -> usize {
     usize::try_from(list.metadata.pagination.total).unwrap_or_default()

@@ -1,18 +1,22 @@
 //! The REST API reference, rendered from the OpenAPI document.
 
+mod document;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::Response;
+use conclave_model::stored;
 use http::StatusCode;
 use maud::{Markup, html};
 use serde_json::Value;
 
+use self::document::{ApiOperation, Document, Schema};
 use super::actions::response_or_error;
 use super::commands::curl;
-use crate::api::{ApiError, request_json, text};
+use crate::api::{ApiError, request_json};
 use crate::components::copy_button;
 use crate::form_data::FormData;
 use crate::layout::Page;
@@ -85,25 +89,18 @@ async fn render(visitor: &Visitor, trial: Option<Trial<'_>>) -> Result<Page, Api
         http::Request::get(DOCUMENT).body(Body::empty()).unwrap_or_default(),
     )
     .await?;
+    let document: Document = stored::read(&document);
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for operation in document["paths"]
-        .as_object()
-        .into_iter()
-        .flatten()
-        .filter_map(|(_, methods)| methods.as_object())
-        .flat_map(|methods| methods.values())
-    {
-        groups
-            .entry(operation["tags"][0].as_str().unwrap_or_default())
-            .or_default()
-            .push(operation);
+    for operation in document.paths.values().flat_map(|methods| methods.values()) {
+        let tag = operation.tags.first().map_or("", String::as_str);
+        groups.entry(tag).or_default().push(operation);
     }
     let search = visitor.param("search").to_lowercase();
     let selected = if search.is_empty() { "deployments" } else { &search };
-    let is_match = |operation: &&Value| {
-        ["operationId", "description"]
+    let is_match = |operation: &&ApiOperation| {
+        [&operation.operation_id, &operation.description]
             .iter()
-            .any(|key| text(operation, key).to_lowercase().contains(selected))
+            .any(|text| text.to_lowercase().contains(selected))
     };
     let shown: Vec<_> = groups
         .get(selected)
@@ -139,99 +136,88 @@ async fn render(visitor: &Visitor, trial: Option<Trial<'_>>) -> Result<Page, Api
     })
 }
 
-fn render_operation(visitor: &Visitor, document: &Value, operation: &Value, trial: Option<&Trial<'_>>) -> Markup {
-    let trial = trial.filter(|trial| trial.operation == text(operation, "operationId"));
-    let (method, path) = text(operation, "operationId").split_once(' ').unwrap_or_default();
+fn render_operation(
+    visitor: &Visitor,
+    document: &Document,
+    operation: &ApiOperation,
+    trial: Option<&Trial<'_>>,
+) -> Markup {
+    let trial = trial.filter(|trial| trial.operation == operation.operation_id);
+    let (method, path) = operation.operation_id.split_once(' ').unwrap_or_default();
     let parameters = |place: &'static str| {
-        operation["parameters"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(move |parameter| parameter["in"] == place)
+        operation
+            .parameters
+            .iter()
+            .filter(move |parameter| parameter.place == place)
     };
     let example_path = parameters("path").fold(path.to_owned(), |path, parameter| {
-        path.replace(&format!("{{{}}}", text(parameter, "name")), text(parameter, "example"))
+        path.replace(&format!("{{{}}}", parameter.name), &parameter.example)
     });
-    let body = &operation["requestBody"]["content"]["application/json"];
+    let body = &operation.request_body.content.json;
     let command = curl(
         &visitor.tenant,
         &(
             method.parse().unwrap_or_default(),
             example_path.clone(),
-            body["example"].clone(),
+            body.example.clone(),
         ),
     );
-    let responses = || operation["responses"].as_object().into_iter().flatten();
-    let success = responses()
-        .find(|(status, _)| status.starts_with('2'))
-        .map_or(&Value::Null, |(_, response)| response);
-    let response = resolve(document, &success["content"]["application/json"]["schema"]);
-    let item = response
-        .pointer("/properties/items/items")
-        .map(|item| resolve(document, item));
+    let response = operation.success_schema().map(|schema| document.resolve(schema));
+    let item = response.and_then(Schema::list_item).map(|item| document.resolve(item));
     html! {
-        div.title { h2 { code { (method) " " (path) } } span.dim { (render_description(operation)) } }
+        div.title { h2 { code { (method) " " (path) } } span.dim { (render_description(&operation.description)) } }
         details.fold open[trial.is_some()] {
             summary { "Details" }
             div.cmd.area { code { (command) } (copy_button()) }
-            @if method == "GET" && !response.is_null() {
+            @if method == "GET" && response.is_some() {
                 form.find.foot method="post" {
-                    input type="hidden" name="operation" value=(text(operation, "operationId"));
+                    input type="hidden" name="operation" value=(operation.operation_id);
                     input name="path" value=(trial.map_or(example_path.as_str(), |trial| trial.path))
                         aria-label="Path and query" required;
                     button { "Send request" }
                 }
                 @if let Some(trial) = trial { pre.area role="status" { (trial.response) } }
             }
-            (render_fields("Request body", &body["schema"]))
+            (render_fields("Request body", body.schema.as_ref()))
             @if parameters("query").next().is_some() {
                 h3 { "Query parameters" }
                 dl.pairs {
                     @for parameter in parameters("query") {
-                        dt { code { (text(parameter, "name")) } }
-                        dd { (render_description(parameter)) }
+                        dt { code { (parameter.name) } }
+                        dd { (render_description(&parameter.description)) }
                     }
                 }
             }
-            (render_fields(if item.is_some() { "Response items" } else { "Response" }, item.unwrap_or(response)))
+            (render_fields(if item.is_some() { "Response items" } else { "Response" }, item.or(response)))
             h3 { "Statuses" }
             dl.pairs {
-                @for (status, response) in responses() { dt { (status) } dd { (render_description(response)) } }
+                @for (status, response) in &operation.responses.0 {
+                    dt { (status) }
+                    dd { (render_description(&response.description)) }
+                }
             }
         }
     }
 }
 
 /// Renders a description, in which backticks enclose code.
-fn render_description(described: &Value) -> Markup {
-    html! { @for (at, part) in text(described, "description").split('`').enumerate() {
+fn render_description(description: &str) -> Markup {
+    html! { @for (at, part) in description.split('`').enumerate() {
         @if at % 2 == 1 { code { (part) } } @else { (part) }
     } }
 }
 
-fn resolve<'d>(document: &'d Value, schema: &'d Value) -> &'d Value {
-    text(schema, "$ref")
-        .strip_prefix('#')
-        .and_then(|pointer| document.pointer(pointer))
-        .unwrap_or(schema)
-}
-
-fn render_fields(title: &str, schema: &Value) -> Markup {
-    let is_required = |name: &str| {
-        schema["required"]
-            .as_array()
-            .is_some_and(|names| names.iter().any(|required| required == name))
-    };
+fn render_fields(title: &str, schema: Option<&Schema>) -> Markup {
     html! {
-        @if let Some(fields) = schema["properties"].as_object().filter(|fields| !fields.is_empty()) {
+        @if let Some(schema) = schema.filter(|schema| !schema.properties.0.is_empty()) {
             h3 { (title) }
-            dl.pairs { @for (name, field) in fields {
+            dl.pairs { @for (name, field) in &schema.properties.0 {
                 dt { code { (name) } }
                 dd {
-                    (conclave_model::json_type(field).unwrap_or("any"))
-                    @if !is_required(name) { ", optional" }
+                    (field.type_name())
+                    @if !schema.required.contains(name) { ", optional" }
                     ". "
-                    (render_description(field))
+                    (render_description(&field.description))
                 }
             } }
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use conclave_auth::Permission;
 use conclave_blueprint::Plan;
+use conclave_model::stored::{self, Declarations, PlanInputs};
 use conclave_model::{Blueprint, HealthReport};
 use maud::{Markup, html};
 use serde_json::Value;
@@ -12,7 +13,7 @@ use serde_json::Value;
 use super::actions::delete_button;
 use super::deployments::render_links;
 use super::topology::render_topology;
-use crate::api::{ApiError, encode, parse_response, read_body, text};
+use crate::api::{ApiError, encode, parse_response, read_body};
 use crate::components::status_line;
 use crate::formatting::{capitalize, pluralize, render_time};
 use crate::layout::{Page, Tab};
@@ -41,6 +42,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let url = visitor.resource_url("blueprints", &visitor.id);
     let plan = Plan::from_json(&declared).unwrap_or_default();
     let is_usable = !declared.is_null();
+    let declared: PlanInputs = stored::read(&declared);
     // The list of secrets is incomplete if it has a thousand entries.
     let secrets = secrets.ok().filter(|secrets| secrets.len() < 1000);
     let missing_keys = secrets
@@ -108,7 +110,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                         } } } }
                     }
                 }
-                section aria-labelledby="inputs" { h2 #inputs { "Inputs" } (render_inputs(&declared["inputs"])) }
+                section aria-labelledby="inputs" { h2 #inputs { "Inputs" } (render_inputs(&declared.inputs)) }
                 section aria-labelledby="made" {
                     h2 #made { "Deployments" }
                     @if deployments.is_empty() {
@@ -167,27 +169,26 @@ async fn render_source(visitor: &Visitor, blueprint: &Blueprint, file: &str) -> 
 
 /// Returns the secrets that the plan requires and that do not exist. If a reference is a path, its first element is the
 /// key. Computed keys are skipped.
-fn missing_secrets<'p>(plan: &'p Value, existing: &[String]) -> BTreeSet<&'p str> {
-    let needed = plan["requirements"]["secrets"].as_array().into_iter().flatten();
+fn missing_secrets<'p>(plan: &'p PlanInputs, existing: &[String]) -> BTreeSet<&'p str> {
+    let needed = plan.requirements.secrets.iter();
     let needed = needed.filter_map(|secret| secret.as_str().or_else(|| secret[0].as_str()));
     needed
         .filter(|key| !existing.iter().any(|secret| secret == key))
         .collect()
 }
 
-fn render_inputs(declared: &Value) -> Markup {
-    let declared: BTreeMap<_, _> = declared.as_object().into_iter().flatten().collect();
+fn render_inputs(declared: &Declarations) -> Markup {
     html! {
         @if !declared.is_empty() {
             dl.pairs { @for (name, schema) in declared {
                 dt { (name) }
                 dd {
-                    @match &schema["default"] {
-                        Value::Null => span.dim { @if schema["required"] == false { "optional" } @else { "required" } },
+                    @match schema.default_or_null() {
+                        Value::Null => span.dim { @if schema.is_optional() { "optional" } @else { "required" } },
                         Value::String(text) => (text),
                         other => code { (other) },
                     }
-                    @let description = text(schema, "description");
+                    @let description = &schema.description;
                     @if !description.is_empty() { p.dim.small { (description) } }
                 }
             } }
@@ -204,6 +205,7 @@ mod tests {
     #[test]
     fn missing_secrets_are_listed_once() {
         let plan = json!({"requirements": {"secrets": ["a", ["b", "part"], "b", {"get_input": "x"}, "c"]}});
+        let plan: PlanInputs = stored::read(&plan);
         let found = missing_secrets(&plan, &["c".into()]);
         assert_eq!(found.into_iter().collect::<Vec<_>>(), ["a", "b"]);
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::response::Response;
+use conclave_model::stored::{self, Declarations};
 use conclave_model::{ExecutionGroup, HealthReport, Workflow};
 use http::{Method, StatusCode};
 use maud::html;
@@ -16,7 +17,7 @@ use super::loss::is_destructive;
 use crate::api::{ApiError, ApiRequest, total};
 use crate::components::{confirmation_field, is_confirmed, loss_confirmation};
 use crate::form_data::FormData;
-use crate::formatting::{format_number, pluralize};
+use crate::formatting::pluralize;
 use crate::layout::{Page, Tab};
 use crate::live::{error_response, page_response};
 use crate::visitor::Visitor;
@@ -33,8 +34,10 @@ struct Workflows {
 impl Workflows {
     fn without_required_parameters(self) -> BTreeSet<String> {
         let needs_no_input = |workflow: &Workflow| {
-            let mut parameters = workflow.parameters.as_object().into_iter().flatten();
-            parameters.all(|(_, declared)| declared.get("default").is_some() || declared["required"] == false)
+            let parameters: Declarations = stored::read(&workflow.parameters);
+            parameters
+                .values()
+                .all(|declared| declared.default.is_some() || declared.is_optional())
         };
         self.workflows
             .into_iter()
@@ -127,8 +130,7 @@ async fn render(visitor: &Visitor, selected: Vec<&str>, workflow: &str) -> Resul
                 "They have " (pluralize(instances, "instance"))
                 ". The workflow runs with its default parameters, on 5 deployments at a time."
                 @if total(&list) > found.len() {
-                    " Only the first matches are included (" (format_number(total(&list)))
-                    " in total). Filter the list to select the others."
+                    " Only the first matches are included. Filter the list to select the others."
                 }
             }
         } }

@@ -2,17 +2,17 @@
 
 use std::collections::{HashMap, HashSet};
 
+use conclave_model::stored::{self, TaskParameters};
 use conclave_model::{Operation, OperationId};
 use jiff::Timestamp;
 
 /// The type of the tasks that run an operation. The others only structure the graph or report progress.
 pub(super) const OPERATION_TYPE: &str = "RemoteWorkflowTask";
 
-/// Returns the subgraph that contains a task. Workflows in Python store it under another name than built-in ones.
+/// Returns the subgraph that contains a task.
 fn parent(task: &Operation) -> Option<OperationId> {
-    let id = ["parent", "containing_subgraph"]
-        .iter()
-        .find_map(|name| task.parameters[name].as_str())?;
+    let parameters: TaskParameters<'_> = stored::read(&task.parameters);
+    let id = parameters.parent.or(parameters.containing_subgraph)?;
     id.parse().ok().map(OperationId)
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
+use conclave_model::stored::{self, PlanInputs};
 use conclave_model::{Blueprint, Deployment, Execution};
 use conclave_runtime::clock;
 use http::{Method, StatusCode};
@@ -25,7 +26,8 @@ async fn input_form(visitor: &Visitor) -> Result<Form, ApiError> {
         .await?
         .plan
         .unwrap_or_default();
-    Ok(Form::for_inputs(&plan["inputs"], &plan["data_types"]).sorted())
+    let plan: PlanInputs = stored::read(&plan);
+    Ok(Form::for_inputs(plan.inputs, &plan.data_types).sorted())
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {

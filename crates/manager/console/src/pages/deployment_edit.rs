@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
-use conclave_model::Deployment;
+use conclave_model::{Deployment, JsonObject, UpdateDeployment};
 use http::{Method, StatusCode};
 use maud::html;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::actions::response_or_error;
 use super::deployment::{PROTECTION_LABEL, is_protected};
@@ -108,23 +108,30 @@ async fn save(visitor: &Visitor, fields: &FormData) -> Result<(), ApiError> {
             )
         };
         let (key, value) = line.split_once('=').ok_or_else(invalid)?;
-        Ok(json!({"key": key.trim(), "value": value.trim()}))
+        Ok(JsonObject::from_iter([
+            ("key".to_owned(), json!(key.trim())),
+            ("value".to_owned(), json!(value.trim())),
+        ]))
     };
     let labels = fields
         .get("labels")
         .lines()
         .filter(|line| !line.trim().is_empty())
         .map(label)
-        .collect::<Result<Vec<Value>, ApiError>>()?;
+        .collect::<Result<Vec<JsonObject>, ApiError>>()?;
     let path = resource_path("deployments", &visitor.id);
     let site = fields.get("site");
     let visibility = fields.get("visibility");
-    let mut body = json!({"display_name": fields.get("display_name"), "labels": labels});
+    let mut body = UpdateDeployment {
+        display_name: Some(fields.get("display_name").to_owned()),
+        labels: Some(labels),
+        ..UpdateDeployment::default()
+    };
     // A form that was opened before another user set the protection must not remove it.
     if fields.is_checked("protection") || fields.is_checked("was_protected") {
-        body["deletion_protection"] = fields.is_checked("protection").into();
+        body.deletion_protection = Some(fields.is_checked("protection"));
     }
-    let current: Deployment = visitor.api.send((Method::PATCH, path.clone(), body)).await?;
+    let current: Deployment = visitor.api.send((Method::PATCH, path.clone(), json!(body))).await?;
     let site_body = if site.is_empty() {
         json!({"detach_site": true})
     } else {

@@ -4,22 +4,23 @@ mod field_kind;
 
 pub(super) use self::field_kind::{GROUP, PASSWORD, TENANT, USER, parse_structured};
 
+use std::collections::BTreeMap;
+
 use conclave_blueprint::deployment::check_value;
 use conclave_blueprint::{ErrorClass, Map as PlanMap, Value as PlanValue};
+use conclave_model::stored::{DataTypes, Declaration, Declarations};
 use http::StatusCode;
 use maud::{Markup, html};
 use serde_json::{Map, Value, json};
 
 use self::field_kind::{FieldKind, describe_constraints};
-use crate::api::{ApiError, encode, text};
+use crate::api::{ApiError, encode};
 use crate::form_data::FormData;
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
 /// Prefix for field names, which prevents collisions with the page's other fields.
 const PREFIX: &str = "input.";
-/// The key of a declaration that maps valid values to captions. Only the console's own forms use it.
-pub(super) const CHOICE_LABELS: &str = "(labels)";
 /// A list with more possible items is entered as text.
 const MAX_CHECKBOXES: usize = 60;
 
@@ -27,7 +28,9 @@ struct Field {
     name: String,
     /// The name of the input and of the property, if the field is one property of a data type.
     property: Option<(String, String)>,
-    schema: Value,
+    schema: Declaration,
+    /// The captions of the valid values that are not shown as they are.
+    captions: BTreeMap<String, String>,
     kind: FieldKind,
     is_required: bool,
     /// The possible items of a list, if they are shown as checkboxes.
@@ -47,52 +50,54 @@ pub(super) struct Form {
 impl Form {
     /// Builds a form for inputs, which are keyed by name. An input of one of the `data_types` gets a field for each
     /// property.
-    pub(super) fn for_inputs(declared: &Value, data_types: &Value) -> Self {
-        Self::new(declared, data_types, |schema| schema["default"].is_null())
+    pub(super) fn for_inputs(
+        declared: impl IntoIterator<Item = (String, Declaration)>,
+        data_types: &DataTypes,
+    ) -> Self {
+        Self::new(declared, data_types, |schema| schema.default_or_null().is_null())
     }
 
     /// Builds a form for a workflow's parameters, which are keyed by name. Unlike for inputs, `null` counts as a
     /// default.
-    pub(super) fn for_parameters(declared: &Value) -> Self {
-        Self::new(declared, &Value::Null, |schema| schema.get("default").is_none())
+    pub(super) fn for_parameters(declared: Declarations) -> Self {
+        Self::new(declared, &DataTypes::new(), |schema| schema.default.is_none())
     }
 
     /// Builds a form with the required fields first. Hidden declarations are omitted.
-    fn new(declared: &Value, data_types: &Value, lacks_default: fn(&Value) -> bool) -> Self {
-        let field = |name: String, property, schema: Value| Field {
+    fn new(
+        declared: impl IntoIterator<Item = (String, Declaration)>,
+        data_types: &DataTypes,
+        lacks_default: fn(&Declaration) -> bool,
+    ) -> Self {
+        let field = |name: String, property, schema: Declaration| Field {
             name,
             property,
             kind: FieldKind::from_schema(&schema),
-            is_required: schema["required"] != false && lacks_default(&schema),
+            is_required: !schema.is_optional() && lacks_default(&schema),
             schema,
+            captions: BTreeMap::new(),
             options: Vec::new(),
             submitted: None,
             error: None,
         };
         let mut fields = Vec::new();
-        for (name, schema) in declared
-            .as_object()
-            .into_iter()
-            .flatten()
-            .filter(|(_, schema)| schema["hidden"] != true)
-        {
-            let default = &schema["default"];
+        for (name, schema) in declared.into_iter().filter(|(_, schema)| !schema.hidden) {
+            let default = schema.default_or_null();
+            let data_type = data_types.get(&schema.type_name);
+            let properties = data_type.and_then(|data_type| data_type.properties.as_ref());
             // A default with other keys is a function call, and an optional input can be omitted as a whole.
-            let properties = data_types[text(schema, "type")]["properties"]
-                .as_object()
-                .filter(|properties| {
-                    default.as_object().map_or(schema["required"] != false, |default| {
-                        default.keys().all(|key| properties.contains_key(key))
-                    })
-                });
+            let properties = properties.filter(|properties| match default.as_object() {
+                Some(default) => default.keys().all(|key| properties.contains_key(key)),
+                None => !schema.is_optional(),
+            });
             let Some(properties) = properties else {
-                fields.push(field(name.clone(), None, schema.clone()));
+                fields.push(field(name, None, schema));
                 continue;
             };
             for (property, schema) in properties {
                 let mut schema = schema.clone();
-                if let Some((default, schema)) = default.get(property).zip(schema.as_object_mut()) {
-                    schema.insert("default".into(), default.clone());
+                if let Some(default) = default.get(property) {
+                    schema.default = Some(default.clone());
                 }
                 fields.push(field(
                     format!("{name}.{property}"),
@@ -115,16 +120,23 @@ impl Form {
         self
     }
 
+    /// Sets the captions of a field's valid values.
+    pub(super) fn set_captions(&mut self, name: &str, captions: BTreeMap<String, String>) {
+        if let Some(field) = self.fields.iter_mut().find(|field| field.name == name) {
+            field.captions = captions;
+        }
+    }
+
     /// Offers these names in the fields of this type, and as checkboxes in the lists of it.
     pub(super) fn offer(&mut self, kind: &'static str, names: Vec<String>) {
         for field in &mut self.fields {
             let defaults = field.default().as_array().into_iter().flatten();
             let has_defaults = defaults.into_iter().all(|name| names.iter().any(|known| name == known));
-            if text(&field.schema, "item_type") == kind && names.len() <= MAX_CHECKBOXES && has_defaults {
+            if field.schema.item_type == kind && names.len() <= MAX_CHECKBOXES && has_defaults {
                 field.options.clone_from(&names);
             }
         }
-        if self.fields.iter().any(|field| text(&field.schema, "type") == kind) {
+        if self.fields.iter().any(|field| field.schema.type_name == kind) {
             self.suggestions.push((kind, names));
         }
     }
@@ -152,7 +164,7 @@ impl Form {
             (TENANT, "/tenants", "name"),
             (GROUP, "/user-groups", "name"),
         ] {
-            if self.fields.iter().any(|field| text(&field.schema, "type") == kind) {
+            if self.fields.iter().any(|field| field.schema.type_name == kind) {
                 self.suggestions.push((kind, visitor.api.names(path, key).await?));
             }
         }
@@ -182,7 +194,7 @@ impl Form {
                 // The value of a data type replaces its default as a whole.
                 (Ok(value), Some((input, property))) => {
                     let object = values.entry(input).or_insert_with(|| Map::new().into());
-                    if let Some(value) = value.or_else(|| field.schema.get("default").cloned()) {
+                    if let Some(value) = value.or_else(|| field.schema.default.clone()) {
                         object[property] = value;
                     }
                 }
@@ -237,7 +249,7 @@ impl Form {
 
 impl Field {
     fn default(&self) -> &Value {
-        &self.schema["default"]
+        self.schema.default_or_null()
     }
 
     fn checkbox_name(&self) -> String {
@@ -274,7 +286,7 @@ impl Field {
                 (option)
             } } }
             @if let Some(error) = &self.error { p.say.ill { (StatusIcon::Failed.decorative()) span { (error) } } }
-            @else { small { (text(&self.schema, "description").trim()) } }
+            @else { small { (self.schema.description.trim()) } }
         } }
     }
 
@@ -290,10 +302,13 @@ impl Field {
             return Ok(None);
         }
         let value = self.kind.parse(&self.schema, submitted)?;
+        let item = Declaration {
+            type_name: self.schema.item_type.clone(),
+            ..Declaration::default()
+        };
         // The manager validates references to other resources.
-        if !self.kind.is_name() && !FieldKind::from_schema(&json!({"type": self.schema["item_type"]})).is_name() {
-            let schema = PlanValue::from(&self.schema);
-            let schema = schema.as_map().cloned().unwrap_or_else(PlanMap::new);
+        if !self.kind.is_name() && !FieldKind::from_schema(&item).is_name() {
+            let schema = validation_schema(&self.schema);
             check_value(&self.name, &schema, &PlanValue::from(&value), None).map_err(|error| {
                 // The description of a constraint is more helpful than the name of its operator.
                 let rules = describe_constraints(&self.schema, self.kind);
@@ -305,7 +320,7 @@ impl Field {
     }
 
     fn label(&self) -> &str {
-        let label = text(&self.schema, "display_label");
+        let label = &self.schema.display_label;
         if label.is_empty() { &self.name } else { label }
     }
 
@@ -319,7 +334,7 @@ impl Field {
         }
         let error = self.error.as_deref();
         let hint = [
-            text(&self.schema, "description").trim().to_owned(),
+            self.schema.description.trim().to_owned(),
             describe_constraints(&self.schema, self.kind),
         ];
         let hint: Vec<String> = hint.into_iter().filter(|part| !part.is_empty()).collect();
@@ -350,7 +365,7 @@ impl Field {
                         @if is_required || self.default().is_null() { option value="" { "Select a value" } }
                         @for choice in field_kind::choices(&self.schema).iter().map(field_kind::display_value) {
                             option value=(choice) selected[choice == value] {
-                                (self.schema[CHOICE_LABELS][&choice].as_str().unwrap_or(&choice))
+                                (self.captions.get(&choice).unwrap_or(&choice))
                             }
                         }
                     },
@@ -365,7 +380,7 @@ impl Field {
                     _ => {
                         input id=(id) name=(id) value=(value) type=(self.kind.input_type())
                             step=[self.kind.step()] required[is_required]
-                            list=[self.kind.is_name().then(|| format!("known-{}", text(&self.schema, "type")))]
+                            list=[self.kind.is_name().then(|| format!("known-{}", self.schema.type_name))]
                             autocomplete=(if self.kind == FieldKind::Password { "new-password" } else { "off" })
                             aria-invalid=[is_invalid] aria-describedby=[describes];
                     },
@@ -379,11 +394,28 @@ impl Field {
     }
 }
 
+/// Returns the parts of a declaration against which the blueprint language validates a value.
+fn validation_schema(declaration: &Declaration) -> PlanMap {
+    let mut schema = PlanMap::new();
+    for (key, name) in [("type", &declaration.type_name), ("item_type", &declaration.item_type)] {
+        if !name.is_empty() {
+            schema.insert(key, name.as_str());
+        }
+    }
+    schema.insert("constraints", PlanValue::from(&json!(declaration.constraints)));
+    schema
+}
+
 #[cfg(test)]
 mod tests {
+    use conclave_model::stored;
     use serde_json::json;
 
     use super::*;
+
+    fn input_form(declared: &Value, data_types: &Value) -> Form {
+        Form::for_inputs(stored::read::<Declarations>(declared), &stored::read(data_types))
+    }
 
     fn form_data(pairs: &[(&str, &str)]) -> FormData {
         let pairs = pairs
@@ -402,7 +434,7 @@ mod tests {
             "size": {"default": "small", "constraints": [{"valid_values": ["small", "large"]}]},
             "note": {"type": "string", "required": false},
         });
-        let mut form = Form::for_inputs(&declared, &Value::Null);
+        let mut form = input_form(&declared, &Value::Null);
         assert_eq!(form.required_count(), 1);
         let typed = [
             ("host", "a b"),
@@ -422,7 +454,7 @@ mod tests {
     fn data_type_gets_a_field_for_each_property() {
         let types =
             json!({"Db": {"properties": {"host": {"type": "string"}, "port": {"type": "integer", "default": 1}}}});
-        let mut form = Form::for_inputs(&json!({"db": {"type": "Db", "default": {"port": 2}}}), &types);
+        let mut form = input_form(&json!({"db": {"type": "Db", "default": {"port": 2}}}), &types);
         assert_eq!(form.required_count(), 1);
         assert_eq!(
             form.parse(&form_data(&[("db.host", "a")])),
@@ -437,7 +469,7 @@ mod tests {
             "count": {"type": "integer", "default": 2, "constraints": [{"in_range": [1, 60]}]},
             "tags": {"type": "dict", "default": {}},
         });
-        let mut form = Form::for_inputs(&declared, &Value::Null);
+        let mut form = input_form(&declared, &Value::Null);
         assert_eq!(
             form.parse(&form_data(&[("host", ""), ("count", "61"), ("tags", "[1]")])),
             None

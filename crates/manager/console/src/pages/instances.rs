@@ -1,5 +1,6 @@
 //! A deployment's topology tab, with a side panel for the selected node or instance.
 
+use conclave_model::stored::{self, Relationship, ServiceCondition, SystemProperties};
 use conclave_model::{Deployment, DeploymentHealth, HealthStatus, Node, NodeInstance, error_cause};
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -7,7 +8,7 @@ use serde::Deserialize;
 use super::blueprint::MAX_DRAWN_NODES;
 use super::topology::{Cell, InstancesByNode, LiveState, NodeOutline, plan_from_nodes, render_topology};
 use super::{charts, log};
-use crate::api::{ApiError, encode, resource_path, text};
+use crate::api::{ApiError, encode, resource_path};
 use crate::components::{render_pairs, status_line};
 use crate::formatting::{capitalize, format_number, pluralize};
 use crate::status_icons::{StatusIcon, instance_icon};
@@ -59,11 +60,12 @@ impl InstanceState {
             .execution
             .as_ref()
             .and_then(|execution| execution.retry.as_ref());
+        let checks: SystemProperties = stored::read(&self.system_properties);
         match instance_icon(&self.state, is_busy(health)) {
             _ if retry.is_some_and(|retry| retry.node_instance_id.as_ref() == Some(&self.id)) => StatusIcon::Retrying,
-            StatusIcon::Active if self.system_properties["service_state"] == "stopped" => StatusIcon::Stopped,
-            StatusIcon::Active if self.system_properties["service_state"] == "failed" => StatusIcon::Failed,
-            StatusIcon::Active if self.system_properties["status"]["ok"] == false => StatusIcon::Failed,
+            StatusIcon::Active if checks.service_state == Some(ServiceCondition::Stopped) => StatusIcon::Stopped,
+            StatusIcon::Active if checks.service_state == Some(ServiceCondition::Failed) => StatusIcon::Failed,
+            StatusIcon::Active if checks.status.ok == Some(false) => StatusIcon::Failed,
             StatusIcon::Active if health.deployment.nonresponsive_hosts.contains(&self.id) => StatusIcon::Failed,
             StatusIcon::Active if self.has_configuration_drift => StatusIcon::Warning,
             icon => icon,
@@ -303,17 +305,18 @@ async fn render_instance_panel(visitor: &Visitor, id: &str, health: &DeploymentH
         .iter()
         .find(|(known, _)| *known == icon)
         .map_or("", |(_, caption)| caption);
-    let checks = &state.system_properties;
+    let checks: SystemProperties = stored::read(&state.system_properties);
+    let relationships: Vec<Relationship<'_>> = stored::read(&instance.relationships);
     let details = html! { @match icon {
-        StatusIcon::Failed if is_started => { @match &checks["status"]["result"] {
+        StatusIcon::Failed if is_started => { @match &checks.status.result {
             serde_json::Value::Null => "Its status check failed.",
             serde_json::Value::String(error) => { "Its status check failed: " (error_cause(error)) },
             other => { "Its status check failed: " code { (other) } },
         } },
         StatusIcon::Warning => {
             "Its configuration differs from the blueprint. "
-            @if !checks["configuration_drift"]["result"].is_null() {
-                code { (checks["configuration_drift"]["result"]) }
+            @if !checks.configuration_drift.result.is_null() {
+                code { (checks.configuration_drift.result) }
             }
         },
         _ if health.reason.contains(id) => (capitalize(&health.reason)),
@@ -330,12 +333,12 @@ async fn render_instance_panel(visitor: &Visitor, id: &str, health: &DeploymentH
                         (state.node_id)
                     }
                 }
-                @for relationship in instance.relationships.as_array().into_iter().flatten() {
-                    @let short_type = text(relationship, "type").rsplit('.').next().unwrap_or_default();
+                @for relationship in relationships {
+                    @let short_type = relationship.type_name.rsplit('.').next().unwrap_or_default();
                     dt { (capitalize(&short_type.replace('_', " "))) }
                     dd {
-                        a href=(instance_url(visitor, text(relationship, "target_id"))) {
-                            (text(relationship, "target_id"))
+                        a href=(instance_url(visitor, relationship.target_id)) {
+                            (relationship.target_id)
                         }
                     }
                 }

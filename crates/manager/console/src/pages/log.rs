@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
+use conclave_model::stored::{self, ErrorCause};
 use conclave_model::{Event, List, Time};
 use futures::{StreamExt, stream};
 use maud::{Markup, html};
 
 use super::actions::{attachment, response_or_error};
-use crate::api::{ApiError, query_string, text, total};
+use crate::api::{ApiError, query_string, total};
 use crate::components::{render_terminal_text, time_field};
 use crate::formatting::{format_number, parse_local_time, render_time};
 use crate::status_icons::{StatusIcon, event_status};
@@ -19,12 +20,16 @@ use crate::visitor::Visitor;
 /// Number of log entries per page.
 const PAGE_SIZE: usize = 100;
 const DOWNLOAD_PAGE_SIZE: usize = 5000;
+/// No index covers the messages, so a search reads only this many of the latest entries unless the user asks for all.
+const SEARCHED_ENTRIES: usize = 2000;
 
 /// Reads a page of a deployment's log from the executions that ended last, because no index has that log in order.
-/// Returns `None` if the history is short, or if earlier executions may have entries on the page.
+/// Returns `None` if the history is short, or if earlier executions may have entries on the page. A search accepts
+/// that.
 async fn page_of_recent_executions(
     visitor: &Visitor,
     deployment: &str,
+    search: &str,
     paging: &[(&str, &str)],
 ) -> Result<Option<List<Event>>, ApiError> {
     const EXECUTIONS: usize = 2 * PAGE_SIZE + 1;
@@ -47,11 +52,40 @@ async fn page_of_recent_executions(
         return Ok(None);
     };
     let mut query = paging.to_vec();
+    query.push(("_search", search));
     query.extend(recent.iter().map(|execution| ("execution_id", execution.id.as_str())));
     let list: List<Event> = visitor.api.list("/events", &query).await?;
     let last_entry = list.items.get(PAGE_SIZE - 1);
     let is_complete = last_entry.is_some_and(|entry| entry.reported_timestamp >= horizon);
-    Ok(is_complete.then_some(list))
+    Ok((is_complete || !search.is_empty()).then_some(list))
+}
+
+/// Searches the latest entries of a log. Returns `None` if the log is short enough to search all of it.
+async fn search_recent_entries(
+    visitor: &Visitor,
+    filters: &[(&str, &str)],
+    search: &str,
+    paging: &[(&str, &str)],
+) -> Result<Option<List<Event>>, ApiError> {
+    let offset = SEARCHED_ENTRIES.to_string();
+    let oldest_searched = [
+        ("_offset", offset.as_str()),
+        ("_size", "1"),
+        ("_count", "false"),
+        ("_sort", "-reported_timestamp"),
+        // Without a range, the API would count the whole log in order to read from its nearer end.
+        ("_range", "reported_timestamp,,"),
+    ];
+    let found: List<Event> = visitor
+        .api
+        .list("/events", &[filters, &oldest_searched].concat())
+        .await?;
+    let Some(oldest) = found.items.first() else {
+        return Ok(None);
+    };
+    let range = format!("reported_timestamp,{},", oldest.reported_timestamp.0);
+    let query = [filters, &[("_search", search), ("_range", &range)], paging].concat();
+    visitor.api.list("/events", &query).await.map(Some)
 }
 
 /// Renders the latest log entries that match `filters`, with a search form. The log of one execution, instance or
@@ -68,10 +102,12 @@ pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Resu
         .map(|until| format!("reported_timestamp,,{until}"))
         .unwrap_or_default();
     let whole_deployment = match filters {
-        [("deployment_id", id)] if search.is_empty() && range.is_empty() => Some(*id),
+        [("deployment_id", id)] if range.is_empty() => Some(*id),
         _ => None,
     };
-    let filters = [filters, &[("_search", search), ("_range", &range)]].concat();
+    let is_execution_log = filters.iter().any(|(name, _)| *name == "execution_id");
+    let searches_all = !search.is_empty() && (is_execution_log || visitor.param("scope") == "all");
+    let filters = [filters, &[("_range", &range)]].concat();
     let paging = [
         ("_size", size.as_str()),
         ("_offset", &offset),
@@ -79,9 +115,13 @@ pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Resu
         ("_sort", "-reported_timestamp"),
     ];
     let recent = match whole_deployment {
-        Some(id) => page_of_recent_executions(visitor, id, &paging).await?,
-        None => None,
+        _ if searches_all => None,
+        Some(id) => page_of_recent_executions(visitor, id, search, &paging).await?,
+        None if search.is_empty() => None,
+        None => search_recent_entries(visitor, &filters, search, &paging).await?,
     };
+    let is_partial_search = recent.is_some() && !search.is_empty();
+    let filters = [&filters[..], &[("_search", search)]].concat();
     let list = match recent {
         Some(list) => list,
         None => visitor.api.list("/events", &[&filters[..], &paging].concat()).await?,
@@ -112,6 +152,12 @@ pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Resu
                     button { "Apply" }
                 }
             }
+            @if is_partial_search {
+                p.dim {
+                    "Only the latest entries were searched. "
+                    a href={(visitor.with_param("scope", "all")) "#log"} { "Search the whole log" }
+                }
+            }
             @if lines.is_empty() {
                 p.dim {
                     @if search.is_empty() && until.is_empty() && later == 0 {
@@ -140,7 +186,7 @@ pub(super) async fn section(visitor: &Visitor, filters: &[(&str, &str)]) -> Resu
 /// With a visitor, the entry links to its execution.
 fn render_entry(line: &Event, visitor: Option<&Visitor>) -> Markup {
     let status = event_status(line);
-    let causes = line.error_causes.as_array().map_or(&[][..], Vec::as_slice);
+    let causes: Vec<ErrorCause<'_>> = stored::read(&line.error_causes);
     html! {
         li.chosen[visitor.is_none() && status.is_some_and(|(icon, _)| icon == StatusIcon::Failed)] {
             (render_time(line.reported_timestamp.0))
@@ -159,8 +205,8 @@ fn render_entry(line: &Event, visitor: Option<&Visitor>) -> Markup {
                     summary { "Error details" }
                     ul.because { @if causes.is_empty() { li { (render_terminal_text(&line.message)) } }
                     @for cause in causes {
-                        li { (text(cause, "type")) ": " (render_terminal_text(text(cause, "message"))) }
-                        @for frame in text(cause, "traceback").lines() { li { (render_terminal_text(frame)) } }
+                        li { (cause.type_name) ": " (render_terminal_text(cause.message)) }
+                        @for frame in cause.traceback.lines() { li { (render_terminal_text(frame)) } }
                     } }
                 } }
             }

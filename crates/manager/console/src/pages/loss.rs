@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_model::Deployment;
+use conclave_model::stored::{self, Declarations, DeletionParameters, NodeGroup, Relationship};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::api::text;
 use crate::formatting::pluralize;
 use crate::status_icons::{StatusIcon, instance_icon};
 
@@ -36,44 +36,43 @@ pub(super) struct Outline {
 
 /// Returns whether a workflow deletes instances whatever their condition is.
 pub(super) fn is_destructive(workflow: &str, parameters: &Value) -> bool {
+    let parameters: DeletionParameters = stored::read(parameters);
     match workflow {
         "uninstall" | "reinstall" => true,
-        "scale" => delta(parameters) < 0 || parameters["abort_started"] == true,
-        "heal" => parameters["force_reinstall"] == true,
-        "rollback" => parameters["full_rollback"] == true,
+        "scale" => parameters.delta() < 0 || parameters.abort_started,
+        "heal" => parameters.force_reinstall,
+        "rollback" => parameters.full_rollback,
         _ => false,
     }
 }
 
 /// Adds the defaults that a blueprint declares, because a form omits the values that equal them.
 pub(super) fn with_defaults(parameters: &Value, declared: &Value) -> Value {
-    let declared = declared.as_object().into_iter().flatten();
+    let declared: Declarations = stored::read(declared);
     declared
-        .map(|(name, schema)| (name, parameters.get(name).unwrap_or(&schema["default"]).clone()))
+        .iter()
+        .map(|(name, schema)| (name, parameters.get(name).unwrap_or(schema.default_or_null()).clone()))
         .collect()
 }
 
-/// `cfy` sends the number as a string.
-fn delta(parameters: &Value) -> i64 {
-    let delta = &parameters["delta"];
-    delta.as_i64().or_else(|| delta.as_str()?.parse().ok()).unwrap_or(1)
+/// Returns a scaling group, or an empty group if there is none with this name.
+fn scaling_group<'d>(deployment: &'d Deployment, name: &str) -> NodeGroup<'d> {
+    stored::read(&deployment.scaling_groups[name])
 }
 
-fn names(value: &Value) -> Vec<&str> {
-    value
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
-        .collect()
+impl NodeOutline {
+    fn is_contained_in(&self, container: &str) -> bool {
+        let mut links = self.relationships.iter().map(stored::read::<Relationship<'_>>);
+        links.any(|link| link.target_id == container && link.type_hierarchy.contains(&CONTAINED_IN))
+    }
 }
 
 impl Outline {
     /// Returns the number of instances of a node, or of a scaling group.
     pub(super) fn size(&self, deployment: &Deployment, name: &str) -> usize {
-        let of_group = deployment.scaling_groups[name]["properties"]["current_instances"].as_u64();
+        let of_group = scaling_group(deployment, name).properties.current_instances;
         let of_node = self.instances.iter().filter(|instance| instance.node_id == name);
-        of_group.map_or_else(|| of_node.count(), |count| count as usize)
+        of_group.unwrap_or_else(|| of_node.count())
     }
 
     /// Returns what the workflow deletes, as the object of "This deletes".
@@ -83,35 +82,37 @@ impl Outline {
         if !is_destructive(workflow, parameters) {
             return None;
         }
-        if workflow == "scale" && delta(parameters) >= 0 {
+        let parameters = &stored::read::<DeletionParameters>(parameters);
+        if workflow == "scale" && parameters.delta() >= 0 {
             return Some("the instances that an unfinished scaling has added, with their data".into());
         }
         if workflow == "scale" {
             return Some(self.scaling_loss(deployment, parameters));
         }
-        if let Some(instance) = parameters["node_instance_id"].as_str() {
+        if let Some(instance) = &parameters.node_instance_id {
             return Some(format!(
                 "{instance}, its host and everything on that host, with their data"
             ));
         }
         let own = self.selected_instances(parameters);
-        let has_children = parameters["recursive"] == true && deployment.has_sub_deployments;
+        let has_children = parameters.recursive && deployment.has_sub_deployments;
         let children = has_children.then(|| "the instances of all child deployments".to_owned());
         let parts: Vec<String> = own.into_iter().chain(children).collect();
         (!parts.is_empty()).then(|| format!("{}, with their data", parts.join(" and ")))
     }
 
     /// Names the existing instances that match all selectors, such as `3 instances (2 of web, 1 of db)`.
-    fn selected_instances(&self, parameters: &Value) -> Option<String> {
-        let is_selected = |selector: &str, candidates: &[String]| {
-            let selected = names(&parameters[selector]);
+    fn selected_instances(&self, parameters: &DeletionParameters) -> Option<String> {
+        let is_selected = |selector: &[Value], candidates: &[String]| {
+            let selected: Vec<&str> = selector.iter().filter_map(Value::as_str).collect();
             selected.is_empty()
                 || candidates
                     .iter()
                     .any(|candidate| selected.contains(&candidate.as_str()))
         };
         let nodes = self.nodes.iter().filter(|node| {
-            is_selected("node_ids", std::slice::from_ref(&node.id)) && is_selected("type_names", &node.type_hierarchy)
+            is_selected(&parameters.node_ids, std::slice::from_ref(&node.id))
+                && is_selected(&parameters.type_names, &node.type_hierarchy)
         });
         let nodes: BTreeSet<&String> = nodes.map(|node| &node.id).collect();
         let mut counts = BTreeMap::<&str, usize>::new();
@@ -121,7 +122,7 @@ impl Outline {
             .filter(|instance| nodes.contains(&instance.node_id))
         {
             let exists = instance_icon(&instance.state, false) != StatusIcon::NotCreated;
-            if exists && is_selected("node_instance_ids", std::slice::from_ref(&instance.id)) {
+            if exists && is_selected(&parameters.node_instance_ids, std::slice::from_ref(&instance.id)) {
                 *counts.entry(&instance.node_id).or_default() += 1;
             }
         }
@@ -130,15 +131,13 @@ impl Outline {
         (total > 0).then(|| format!("{} ({})", pluralize(total, "instance"), abbreviated(parts.collect())))
     }
 
-    fn scaling_loss(&self, deployment: &Deployment, parameters: &Value) -> String {
-        let requested = text(parameters, "scalable_entity_name");
+    fn scaling_loss(&self, deployment: &Deployment, parameters: &DeletionParameters) -> String {
+        let requested = parameters.scalable_entity_name.as_str();
         let node = self.nodes.iter().find(|node| node.id == requested);
         let host = node.and_then(|node| node.host_id.as_deref());
-        let name = host
-            .filter(|_| parameters["scale_compute"] == true)
-            .unwrap_or(requested);
+        let name = host.filter(|_| parameters.scale_compute).unwrap_or(requested);
         let size = self.size(deployment, name);
-        let removed = size.min(delta(parameters).unsigned_abs() as usize);
+        let removed = size.min(parameters.delta().unsigned_abs() as usize);
         let count = match removed {
             1 if size == 1 => "the only instance".to_owned(),
             _ => format!("{removed} of {}", pluralize(size, "instance")),
@@ -157,13 +156,8 @@ impl Outline {
         let mut found = BTreeSet::new();
         let mut pending = vec![name];
         while let Some(container) = pending.pop() {
-            let is_inside =
-                |link: &Value| link["target_id"] == container && names(&link["type_hierarchy"]).contains(&CONTAINED_IN);
-            let contained = self
-                .nodes
-                .iter()
-                .filter(|node| node.relationships.iter().any(is_inside));
-            let mut inner = names(&deployment.scaling_groups[container]["members"]);
+            let contained = self.nodes.iter().filter(|node| node.is_contained_in(container));
+            let mut inner = scaling_group(deployment, container).members;
             inner.extend(contained.map(|node| node.id.as_str()));
             pending.extend(inner.into_iter().filter(|name| found.insert(*name)));
         }

@@ -3,6 +3,7 @@
 
 mod access;
 mod admin;
+mod form_field;
 mod role_matrix;
 mod tenant_resources;
 mod webhooks;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
 use conclave_auth::Permission;
+use conclave_model::stored::DataTypes;
 use conclave_model::{Ownership, Time};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -19,6 +21,7 @@ use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use self::form_field::FormField;
 use super::actions::{confirm_button, response_or_error};
 use super::commands::render_commands;
 use super::inputs::Form;
@@ -78,8 +81,7 @@ type Cell<T> = fn(&T, &Visitor) -> Markup;
 struct ResourceForm {
     label: &'static str,
     permission: Permission,
-    /// The form's fields, in the format of blueprint inputs.
-    fields: fn() -> Value,
+    fields: fn() -> Vec<FormField>,
     requests: fn(&Value) -> Vec<ApiRequest>,
     /// Whether each row links to the form, with the row's keys filled in. Otherwise, the page's header does.
     is_for_row: bool,
@@ -90,7 +92,7 @@ struct ResourceForm {
 const fn form(
     label: &'static str,
     permission: Permission,
-    fields: fn() -> Value,
+    fields: fn() -> Vec<FormField>,
     requests: fn(&Value) -> Vec<ApiRequest>,
 ) -> ResourceForm {
     ResourceForm {
@@ -111,14 +113,8 @@ impl ResourceForm {
 
     fn examples(&self) -> Vec<ApiRequest> {
         let fields = (self.fields)();
-        (self.requests)(
-            &fields
-                .as_object()
-                .into_iter()
-                .flatten()
-                .map(|(name, _)| (name, name.to_uppercase()))
-                .collect(),
-        )
+        let placeholders = fields.iter().map(|field| (field.name, field.name.to_uppercase()));
+        (self.requests)(&placeholders.collect())
     }
 }
 
@@ -212,7 +208,9 @@ fn resource_page(visitor: &Visitor) -> Result<&'static dyn ResourcePage, ApiErro
 
 fn find_form(kind: &dyn ResourcePage, label: &str) -> Option<(&'static ResourceForm, Form)> {
     let spec = kind.forms().iter().find(|spec| spec.label == label)?;
-    Some((spec, Form::for_inputs(&(spec.fields)(), &Value::Null)))
+    let fields = (spec.fields)().into_iter();
+    let declared = fields.map(|field| (field.name.to_owned(), field.declaration));
+    Some((spec, Form::for_inputs(declared, &DataTypes::new())))
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {

@@ -1,16 +1,19 @@
 //! The form that starts a workflow.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Not;
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
-use conclave_model::{Deployment, Execution};
+use conclave_model::stored::{self, Declaration, Declarations};
+use conclave_model::{Deployment, DeploymentId, Execution};
 use http::{Method, StatusCode};
 use maud::html;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::commands::{is_derivation, render_form_commands};
-use super::inputs::{CHOICE_LABELS, Form};
+use super::inputs::Form;
 use super::loss::Outline;
 use crate::api::{ApiError, ApiRequest};
 use crate::components::{alert, checkbox, is_confirmed, loss_confirmation, time_field};
@@ -31,6 +34,32 @@ const OPTIONS: [(&str, &str); 3] = [
 
 /// The number of instance IDs that a field suggests.
 const MAX_SUGGESTIONS: usize = 1000;
+/// The parameter of `scale` that names a node or a group.
+const SCALED_ENTITY: &str = "scalable_entity_name";
+
+/// The request that starts a workflow. It omits the unused options, because the form shows it as a command.
+#[derive(Clone, Serialize)]
+struct RunRequest {
+    deployment_id: DeploymentId,
+    workflow_id: String,
+    parameters: Value,
+    #[serde(skip_serializing_if = "Not::not")]
+    dry_run: bool,
+    #[serde(skip_serializing_if = "Not::not")]
+    queue: bool,
+    #[serde(skip_serializing_if = "Not::not")]
+    force: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scheduled_time: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<String>,
+}
+
+impl RunRequest {
+    fn to_api_request(&self) -> ApiRequest {
+        (Method::POST, "/executions".into(), json!(self))
+    }
+}
 
 struct RunForm {
     deployment: Deployment,
@@ -43,7 +72,8 @@ impl RunForm {
     async fn load(visitor: &Visitor, workflow: &str) -> Result<Self, ApiError> {
         let deployment: Deployment = visitor.resource("deployments").await?;
         let not_found = || ApiError::new(StatusCode::NOT_FOUND, format!("workflow {workflow:?} not found"));
-        let mut declared = deployment.workflow(workflow).ok_or_else(not_found)?.parameters.clone();
+        let definition = deployment.workflow(workflow).ok_or_else(not_found)?;
+        let mut declared: Declarations = stored::read(&definition.parameters);
         let all = |fields| {
             [
                 ("deployment_id", visitor.id.as_str()),
@@ -64,10 +94,13 @@ impl RunForm {
                 .items,
         };
         add_missing_types(&mut declared, workflow);
-        if workflow == "scale" && declared.get("scalable_entity_name").is_some() {
-            describe_scaling(&mut declared, &deployment, &outline);
+        let mut captions = BTreeMap::new();
+        if workflow == "scale" && declared.contains_key(SCALED_ENTITY) {
+            captions = scaling_captions(&deployment, &outline);
+            describe_scaling(&mut declared, captions.keys().cloned().collect());
         }
-        let mut parameters = Form::for_parameters(&declared).sorted();
+        let mut parameters = Form::for_parameters(declared).sorted();
+        parameters.set_captions(SCALED_ENTITY, captions);
         let types: BTreeSet<&String> = outline.nodes.iter().flat_map(|node| &node.type_hierarchy).collect();
         let instances = outline.instances.iter().take(MAX_SUGGESTIONS);
         parameters.offer("node_id", outline.nodes.iter().map(|node| node.id.clone()).collect());
@@ -81,29 +114,35 @@ impl RunForm {
         })
     }
 
-    fn request(&self, parameters: Value, fields: &FormData) -> Result<ApiRequest, ApiError> {
-        let mut body =
-            json!({"deployment_id": self.deployment.id, "workflow_id": self.workflow, "parameters": parameters});
-        for (name, _) in OPTIONS.into_iter().filter(|(name, _)| fields.is_checked(name)) {
-            body[name] = true.into();
-        }
+    fn request(&self, parameters: Value, fields: &FormData) -> Result<RunRequest, ApiError> {
+        let mut scheduled_time = None;
         if !fields.get("at").is_empty() {
             let invalid = || ApiError::new(StatusCode::BAD_REQUEST, "The start time is not a valid date and time.");
             let at = parse_local_time(fields.get("at"), fields.get("offset")).ok_or_else(invalid)?;
-            body["scheduled_time"] = at.strftime("%Y%m%d%H%M+0000").to_string().into();
+            scheduled_time = Some(at.strftime("%Y%m%d%H%M+0000").to_string());
         }
-        Ok((Method::POST, "/executions".into(), body))
+        Ok(RunRequest {
+            deployment_id: self.deployment.id.clone(),
+            workflow_id: self.workflow.clone(),
+            parameters,
+            dry_run: fields.is_checked("dry_run"),
+            queue: fields.is_checked("queue"),
+            force: fields.is_checked("force"),
+            scheduled_time,
+            id: None,
+        })
     }
 
-    fn loss(&self, (_, _, body): &ApiRequest) -> Option<String> {
-        let loss = self.outline.loss(&self.deployment, &self.workflow, &body["parameters"]);
-        loss.filter(|_| body["dry_run"] != true)
+    fn loss(&self, request: &RunRequest) -> Option<String> {
+        let loss = self.outline.loss(&self.deployment, &self.workflow, &request.parameters);
+        loss.filter(|_| !request.dry_run)
     }
 
     /// `request` is what the form would send, if it is valid.
-    fn render(&self, visitor: &Visitor, fields: &FormData, request: Option<ApiRequest>, error: Option<&str>) -> Page {
+    fn render(&self, visitor: &Visitor, fields: &FormData, request: Option<RunRequest>, error: Option<&str>) -> Page {
         let workflow = &self.workflow;
         let loss = request.as_ref().and_then(|request| self.loss(request));
+        let request = request.as_ref().map(RunRequest::to_api_request);
         let main = html! {
             (visitor.breadcrumbs("deployments", Some(&self.deployment.display_name)))
             div.head { div { h1 { "Run " (workflow) } } }
@@ -131,7 +170,7 @@ impl RunForm {
     async fn start(
         &self,
         visitor: &Visitor,
-        mut request: ApiRequest,
+        mut request: RunRequest,
         fields: &FormData,
     ) -> Result<Execution, ApiError> {
         // The first attempt of a retried submission may have deleted some of the instances already.
@@ -143,47 +182,54 @@ impl RunForm {
             let message = "Nothing has started. Review what this workflow deletes, and confirm it below.";
             return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
         }
-        request.2["id"] = fields.get_optional("once").into();
-        visitor.api.send(request).await
+        request.id = fields.get_optional("once").map(str::to_owned);
+        visitor.api.send(request.to_api_request()).await
     }
 }
 
 /// Gives types to the parameters of built-in workflows that Cloudify declares with only a null default.
-fn add_missing_types(declared: &mut Value, workflow: &str) {
-    let instances = json!({"type": "list", "item_type": "node_instance"});
-    let types = match workflow {
-        "execute_operation" => json!({"allow_kwargs_override": {"type": "boolean"}}),
-        "scale" => json!({"include_instances": instances, "exclude_instances": instances}),
-        "install_new_agents" | "validate_agents" => json!({"install_methods": {"type": "list"}}),
-        _ => return,
-    };
-    for (name, schema) in declared.as_object_mut().into_iter().flatten() {
-        let untyped = schema
-            .as_object_mut()
-            .filter(|schema| schema.get("type").is_none_or(Value::is_null));
-        if let Some((schema, added)) = untyped.zip(types[name].as_object()) {
-            schema.extend(added.clone());
+fn add_missing_types(declared: &mut Declarations, workflow: &str) {
+    let untyped = declared.iter_mut().filter(|(_, schema)| schema.type_name.is_empty());
+    for (name, schema) in untyped {
+        match (workflow, name.as_str()) {
+            ("execute_operation", "allow_kwargs_override") => schema.type_name = "boolean".into(),
+            ("install_new_agents" | "validate_agents", "install_methods") => schema.type_name = "list".into(),
+            ("scale", "include_instances" | "exclude_instances") => {
+                schema.type_name = "list".into();
+                schema.item_type = "node_instance".into();
+            }
+            _ => {}
         }
     }
 }
 
-/// Turns the main parameters of `scale` into a choice of nodes and groups with their sizes, and a number.
-fn describe_scaling(declared: &mut Value, deployment: &Deployment, outline: &Outline) {
+/// Returns a caption with the size of each node and scaling group, by name.
+fn scaling_captions(deployment: &Deployment, outline: &Outline) -> BTreeMap<String, String> {
     let nodes = outline.nodes.iter().map(|node| (&node.id, "node"));
     let groups = deployment.scaling_groups.as_object().into_iter().flatten();
     let mut choices = BTreeMap::new();
     for (name, kind) in nodes.chain(groups.map(|(name, _)| (name, "group"))) {
         let size = pluralize(outline.size(deployment, name), "instance");
-        choices.insert(name, format!("{name} ({kind}, {size})"));
+        choices.insert(name.clone(), format!("{name} ({kind}, {size})"));
     }
-    let constraints = json!([{"valid_values": Vec::from_iter(choices.keys())}]);
-    declared["scalable_entity_name"] = json!({
-        "display_label": "Node or group", "constraints": constraints, CHOICE_LABELS: choices,
-    });
-    declared["delta"] = json!({
-        "display_label": "Instances to add", "type": "integer",
-        "description": "A negative number uninstalls and removes instances.",
-    });
+    choices
+}
+
+/// Turns the main parameters of `scale` into a choice of these nodes and groups, and a number.
+fn describe_scaling(declared: &mut Declarations, names: Vec<String>) {
+    let mut entity = Declaration {
+        display_label: "Node or group".into(),
+        ..Declaration::default()
+    };
+    entity.add_constraint("valid_values", names);
+    let delta = Declaration {
+        display_label: "Instances to add".into(),
+        type_name: "integer".into(),
+        description: "A negative number uninstalls and removes instances.".into(),
+        ..Declaration::default()
+    };
+    declared.insert(SCALED_ENTITY.into(), entity);
+    declared.insert("delta".into(), delta);
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {

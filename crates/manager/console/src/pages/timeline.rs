@@ -2,12 +2,13 @@
 
 use std::collections::HashSet;
 
+use conclave_model::stored::{self, TaskParameters};
 use conclave_model::{Operation, OperationId, Time};
 use jiff::Timestamp;
 use maud::{Markup, html};
 
 use super::critical_path::{OPERATION_TYPE, critical_path};
-use crate::api::{ApiError, encode, text, total};
+use crate::api::{ApiError, encode, total};
 use crate::formatting::format_duration;
 use crate::status_icons::{StatusIcon, operation_status};
 use crate::visitor::Visitor;
@@ -81,8 +82,9 @@ pub(super) fn render_timeline(
     let mut lines: Vec<TimelineRow<'_>> = Vec::new();
     let mut row_indexes = std::collections::HashMap::new();
     for attempt in attempts {
-        let instance = text(&attempt.parameters, "instance");
-        let operation = text(&attempt.parameters, "operation");
+        let parameters: TaskParameters<'_> = stored::read(&attempt.parameters);
+        let instance = parameters.instance;
+        let operation = parameters.operation;
         let operation = if operation.is_empty() { &attempt.name } else { operation };
         let index = *row_indexes.entry((instance, operation)).or_insert_with(|| {
             lines.push(TimelineRow {

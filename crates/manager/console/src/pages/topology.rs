@@ -6,8 +6,9 @@ use std::sync::Arc;
 use conclave_blueprint::plan::{Node, Relationship};
 use conclave_blueprint::{Plan, Text};
 use conclave_drawing::{BoxKind, Diagram, PlacedBox, lay_out};
+use conclave_model::stored::{self, ScalingProperties};
 use maud::{Markup, html};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::api::encode;
 use crate::formatting::{format_number, truncate};
@@ -152,6 +153,11 @@ pub(super) fn render_topology(plan: &Plan, live: Option<&LiveState<'_>>) -> Mark
     }
 }
 
+fn default_instances(node: &Node) -> Option<i64> {
+    let properties: ScalingProperties = stored::read(&json!(node.scalable()));
+    properties.default_instances
+}
+
 fn node_box(node: &Node, placed: &PlacedBox, live: Option<&LiveState<'_>>) -> Markup {
     let x = placed.x;
     let y = placed.y;
@@ -160,11 +166,7 @@ fn node_box(node: &Node, placed: &PlacedBox, live: Option<&LiveState<'_>>) -> Ma
     });
     let started = instances.iter().filter(|cell| cell.icon == StatusIcon::Active).count();
     let count_text = match (live, instances.len()) {
-        (None, _) => match node
-            .scalable()
-            .get("default_instances")
-            .and_then(conclave_blueprint::Value::as_i64)
-        {
+        (None, _) => match default_instances(node) {
             Some(1) | None => String::new(),
             Some(number) => format!("× {number}"),
         },

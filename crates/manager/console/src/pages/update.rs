@@ -1,18 +1,22 @@
 //! The page that previews and applies a deployment update. Nothing changes until the user confirms the preview.
 
+mod changes;
+
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
+use conclave_model::stored::{self, PlanInputs};
 use conclave_model::{AffectedInstances, Blueprint, Deployment, DeploymentUpdate, InstanceAction, Node};
 use http::{Method, StatusCode};
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
+use self::changes::render_changes;
 use super::actions::response_or_error;
 use super::commands::render_commands;
 use super::inputs::Form;
-use crate::api::{ApiError, ApiRequest, resource_path, text};
-use crate::components::{alert, checkbox, confirmation_field, render_value, status_line};
+use crate::api::{ApiError, ApiRequest, resource_path};
+use crate::components::{alert, checkbox, confirmation_field, status_line};
 use crate::form_data::FormData;
 use crate::formatting::{format_number, pluralize};
 use crate::layout::{Page, Tab};
@@ -86,19 +90,20 @@ impl UpdateForm {
             .get_optional("blueprint_id")
             .unwrap_or(&deployment.blueprint_id)
             .to_owned();
-        let mut plan = visitor
+        let plan = visitor
             .api
             .get::<Blueprint>(&resource_path("blueprints", &blueprint), &[])
             .await?
             .plan
             .unwrap_or_default();
+        let mut plan: PlanInputs = stored::read(&plan);
         // An input keeps its current value unless the user changes it.
-        for (name, schema) in plan["inputs"].as_object_mut().into_iter().flatten() {
-            if let Some((current, schema)) = deployment.inputs.get(name).zip(schema.as_object_mut()) {
-                schema.insert("default".into(), current.clone());
+        for (name, schema) in &mut plan.inputs {
+            if let Some(current) = deployment.inputs.get(name) {
+                schema.default = Some(current.clone());
             }
         }
-        let mut inputs = Form::for_inputs(&plan["inputs"], &plan["data_types"]).sorted();
+        let mut inputs = Form::for_inputs(plan.inputs, &plan.data_types).sorted();
         inputs.load_suggestions(visitor).await?;
         let mut blueprints = visitor.api.names("/blueprints", "id").await?;
         if !blueprints.contains(&blueprint) {
@@ -124,8 +129,8 @@ impl UpdateForm {
             "inputs": inputs,
             "preview": is_preview,
             "reinstall_list": reinstall_list,
+            "update_plugins": !fields.is_checked("keep_plugins"),
         });
-        body["update_plugins"] = (!fields.is_checked("keep_plugins")).into();
         for (name, _) in OPTIONS {
             body[name] = fields.is_checked(name).into();
         }
@@ -324,122 +329,6 @@ fn render_affected(preview: &Preview) -> Markup {
 
 fn render_node(group: &AffectedInstances) -> Markup {
     html! { strong { (group.node_id) } @if let Some(child) = &group.deployment_id { span.dim { " in " (child) } } }
-}
-
-/// Renders the differences of the inputs and of the plan.
-fn render_changes(preview: &Preview, deployment: &Deployment) -> Markup {
-    let update = &preview.update;
-    let old_nodes: Value = preview.nodes.iter().map(|node| (&*node.id, json!(node))).collect();
-    let new_nodes: Value = update.deployment_plan["nodes"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(|node| (text(node, "id"), node.clone()))
-        .collect();
-    let plan = &update.deployment_plan;
-    let old = json!({
-        "nodes": old_nodes, "outputs": deployment.outputs, "capabilities": deployment.capabilities,
-        "description": deployment.description, "groups": deployment.groups,
-    });
-    let new = json!({
-        "nodes": new_nodes, "outputs": plan["outputs"], "capabilities": plan["capabilities"],
-        "description": plan["description"], "groups": plan["groups"],
-    });
-    let names: std::collections::BTreeSet<_> = [&update.old_inputs, &update.new_inputs]
-        .into_iter()
-        .filter_map(Value::as_object)
-        .flat_map(|inputs| inputs.keys())
-        .collect();
-    let inputs = names
-        .into_iter()
-        .map(|name| (name, &update.old_inputs[name], &update.new_inputs[name]))
-        .filter(|(_, old, new)| old != new);
-    let inputs = inputs.map(|(name, old, new)| {
-        (
-            if old.is_null() {
-                "add"
-            } else if new.is_null() {
-                "remove"
-            } else {
-                "modify"
-            },
-            format!("inputs.{name}"),
-            old,
-            new,
-        )
-    });
-    let steps = update.steps.as_array().into_iter().flatten().map(|step| {
-        let path = step["entity_id"].as_array().map_or(&[][..], Vec::as_slice);
-        let name = path
-            .iter()
-            .map(|part| part.as_str().map_or_else(|| part.to_string(), str::to_owned))
-            .collect::<Vec<_>>()
-            .join(".");
-        let [old, new] = [("add", &old), ("remove", &new)].map(|(absent, sections)| {
-            if step["action"] == absent {
-                &Value::Null
-            } else {
-                value_at(sections, path)
-            }
-        });
-        (text(step, "action"), name, old, new)
-    });
-    let mut changes: Vec<_> = inputs.chain(steps).collect();
-    // An operation has a step under its short name and another under its full name.
-    let aliases: std::collections::BTreeSet<String> = changes
-        .iter()
-        .filter_map(|(_, name, ..)| {
-            let (owner, operation) = name.split_once("operations.")?;
-            Some(format!("{owner}operations.{}", operation.rsplit_once('.')?.1))
-        })
-        .collect();
-    changes.retain(|(_, name, ..)| !aliases.contains(name));
-    html! { section #changes aria-labelledby="changes-title" {
-        div.title {
-            h2 #changes-title { "Changes (" (changes.len()) ")" }
-            span.dim { (update.old_blueprint_id) " → " (update.new_blueprint_id) }
-        }
-        div.scroll tabindex="0" role="group" aria-label="Changes" { table {
-            thead { tr { th { "Change" } th { "Name" } th { "Current" } th { "New" } } }
-            tbody { @for (action, name, old, new) in changes { tr {
-                td.nowrap {
-                    @match action {
-                        "add" => span.run { "+ Added" },
-                        "remove" => span.ill { "− Removed" },
-                        _ => "Modified",
-                    }
-                }
-                td { (name) }
-                @for value in [old, new] {
-                    td { @if value.is_null() { span.dim { "–" } } @else { (render_value(value)) } }
-                }
-            } } }
-        } }
-    } }
-}
-
-/// Returns the part of a plan that a step refers to. A whole node, relationship or operation is represented by one
-/// field.
-fn value_at<'n>(sections: &'n Value, path: &[Value]) -> &'n Value {
-    let [section, path @ ..] = path else {
-        return &Value::Null;
-    };
-    let step = |value: &'n Value, key: &Value| {
-        key.as_u64().map_or_else(
-            || &value[key.as_str().unwrap_or_default()],
-            |index| &value[index as usize],
-        )
-    };
-    let value = path.iter().fold(step(sections, section), step);
-    if section != "nodes" {
-        return value.get("value").unwrap_or(value);
-    }
-    match path.get(1).and_then(Value::as_str) {
-        None => &value["type"],
-        Some("relationships") => &value["target_id"],
-        Some("operations") => value["inputs"].get("script_path").unwrap_or(&value["operation"]),
-        Some(_) => value,
-    }
 }
 
 fn render_confirmation(visitor: &Visitor, preview: &Preview) -> Markup {

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use axum::extract::{FromRequest, Multipart, Request};
 use axum::response::{IntoResponse, Redirect, Response};
 use conclave_auth::Permission;
+use conclave_model::{BlueprintDiagnostic, BlueprintErrorDetails, stored};
 use conclave_net::ReadAhead;
 use http::{Method, StatusCode};
 use maud::{Markup, html};
-use serde_json::Value;
+use serde_json::json;
 
 use super::multipart::{multipart_error, read_field, read_text_field, stream_to_api};
-use crate::api::{ApiError, encode, text};
+use crate::api::{ApiError, encode};
 use crate::formatting::pluralize;
 use crate::layout::{Page, Tab};
 use crate::live::page_response;
@@ -36,8 +37,9 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
 }
 
 fn render(visitor: &Visitor, fields: &UploadFields, error: Option<&ApiError>) -> Page {
-    let diagnostics = error.and_then(|error| error.body.as_ref()?.details.get("faults")?.as_array());
-    let diagnostics = diagnostics.map_or(&[][..], Vec::as_slice);
+    let body = error.and_then(|error| error.body.as_ref());
+    let details = json!(body.map(|body| &body.details));
+    let diagnostics = stored::read::<BlueprintErrorDetails>(&details).faults;
     let main = html! {
         p.crumb { a.plain href=(visitor.page_url("/blueprints")) { "Blueprints" } }
         div.head { div {
@@ -123,9 +125,8 @@ fn render_form(fields: &UploadFields) -> Markup {
 }
 
 /// Renders a validation error with its source lines and a link to the next error.
-fn render_diagnostic(at: usize, diagnostic: &Value, all: usize) -> Markup {
-    let line = diagnostic["line"].as_u64().unwrap_or_default();
-    let location = match (text(diagnostic, "file"), line) {
+fn render_diagnostic(at: usize, diagnostic: &BlueprintDiagnostic, all: usize) -> Markup {
+    let location = match (diagnostic.file.as_str(), diagnostic.line) {
         ("", _) => String::new(),
         (file, 0) => file.to_owned(),
         (file, line) => format!("{file}, line {line}"),
@@ -135,22 +136,22 @@ fn render_diagnostic(at: usize, diagnostic: &Value, all: usize) -> Markup {
             div.fault {
                 (StatusIcon::Failed.with_aria_label("Error"))
                 div {
-                    h3 { (text(diagnostic, "message")) }
-                    @if let Some(suggestion) = diagnostic["suggestion"].as_str() {
+                    h3 { (diagnostic.message) }
+                    @if let Some(suggestion) = &diagnostic.suggestion {
                         p { "Did you mean " code { (suggestion) } "?" }
                     }
                     p.dim { (location) }
                 }
                 @if all > 1 { a.dim href={"#fault" ((at + 1) % all)} { "Next" } }
             }
-            @if let Some(source) = diagnostic["source"].as_array().filter(|source| !source.is_empty()) {
+            @if !diagnostic.source.is_empty() {
                 ol.source tabindex="0" aria-label={"Source, " (location)} {
-                    @for source_line in source {
-                        li.at[source_line["line"] == diagnostic["line"]] data-n=(source_line["line"]) {
-                            @if source_line["line"] == diagnostic["line"] {
-                                (highlight_token(text(source_line, "text"), diagnostic["column"].as_u64()))
+                    @for source_line in &diagnostic.source {
+                        li.at[source_line.line == diagnostic.line] data-n=(source_line.line) {
+                            @if source_line.line == diagnostic.line {
+                                (highlight_token(&source_line.text, diagnostic.column))
                             }
-                            @else { span { (text(source_line, "text")) } }
+                            @else { span { (source_line.text) } }
                         }
                     }
                 }
@@ -160,8 +161,8 @@ fn render_diagnostic(at: usize, diagnostic: &Value, all: usize) -> Markup {
 }
 
 /// Renders a source line and highlights the token that starts at `column`.
-fn highlight_token(line: &str, column: Option<u64>) -> Markup {
-    let column = usize::try_from(column.unwrap_or_default()).unwrap_or_default();
+fn highlight_token(line: &str, column: u64) -> Markup {
+    let column = usize::try_from(column).unwrap_or_default();
     let start = line
         .char_indices()
         .nth(column.saturating_sub(1))
@@ -320,7 +321,7 @@ mod tests {
             ("ä: '<b> c'", 4, "<span>ä: <mark>'&lt;b&gt; c'</mark></span>"),
             ("", 1, "<span><mark></mark></span>"),
         ] {
-            assert_eq!(highlight_token(line, Some(column)).into_string(), html);
+            assert_eq!(highlight_token(line, column).into_string(), html);
         }
     }
 }

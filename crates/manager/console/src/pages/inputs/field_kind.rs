@@ -1,9 +1,8 @@
 //! Maps declared types to form controls, and formats and parses their values.
 
 use conclave_blueprint::Value as PlanValue;
+use conclave_model::stored::Declaration;
 use serde_json::Value;
-
-use crate::api::text;
 
 /// The control and value format of a form field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,21 +32,13 @@ pub(crate) const USER: &str = "(user)";
 pub(crate) const TENANT: &str = "(tenant)";
 pub(crate) const GROUP: &str = "(group)";
 
-/// Returns the argument of a constraint, or null if there is no such constraint.
-fn constraint<'s>(schema: &'s Value, name: &str) -> &'s Value {
-    let constraints = schema["constraints"].as_array().into_iter().flatten();
-    let found = constraints
-        .map(|constraint| &constraint[name])
-        .find(|argument| !argument.is_null());
-    found.unwrap_or(&Value::Null)
-}
-
 /// Returns the allowed values.
-pub(super) fn choices(schema: &Value) -> Vec<Value> {
-    if text(schema, "type") == "boolean" {
+pub(super) fn choices(schema: &Declaration) -> Vec<Value> {
+    if schema.type_name == "boolean" {
         return vec![true.into(), false.into()];
     }
-    constraint(schema, "valid_values")
+    schema
+        .constraint("valid_values")
         .as_array()
         .cloned()
         .unwrap_or_default()
@@ -63,14 +54,14 @@ pub(super) fn display_value(value: &Value) -> String {
 }
 
 /// Describes the constraints for the user.
-pub(super) fn describe_constraints(schema: &Value, kind: FieldKind) -> String {
+pub(super) fn describe_constraints(schema: &Declaration, kind: FieldKind) -> String {
     let mut sentences = Vec::new();
     let unit = if kind == FieldKind::Structured {
         " items"
     } else {
         " characters"
     };
-    if let [low, high] = constraint(schema, "in_range").as_array().map_or(&[][..], Vec::as_slice) {
+    if let [low, high] = schema.constraint("in_range").as_array().map_or(&[][..], Vec::as_slice) {
         sentences.push(format!("Range: {} to {}.", display_value(low), display_value(high)));
     }
     for (name, phrase, unit) in [
@@ -83,7 +74,7 @@ pub(super) fn describe_constraints(schema: &Value, kind: FieldKind) -> String {
         ("max_length", "At most", unit),
         ("pattern", "Must match", ""),
     ] {
-        let argument = constraint(schema, name);
+        let argument = schema.constraint(name);
         if !argument.is_null() {
             sentences.push(format!("{phrase} {}{unit}.", display_value(argument)));
         }
@@ -95,18 +86,18 @@ pub(super) fn describe_constraints(schema: &Value, kind: FieldKind) -> String {
 }
 
 /// Returns the number of rows of a text area: the declared number, or enough for its content.
-pub(super) fn rows(schema: &Value, value: &str) -> u64 {
-    let declared = schema["display"]["rows"].as_u64();
+pub(super) fn rows(schema: &Declaration, value: &str) -> u64 {
+    let declared = schema.display.rows;
     declared
         .unwrap_or_else(|| value.lines().count().clamp(1, 12) as u64)
         .clamp(1, 40)
 }
 
 impl FieldKind {
-    pub(super) fn from_schema(schema: &Value) -> Self {
-        let default = &schema["default"];
-        let declared = text(schema, "type");
-        if !constraint(schema, "valid_values").is_null() {
+    pub(super) fn from_schema(schema: &Declaration) -> Self {
+        let default = schema.default_or_null();
+        let declared = schema.type_name.as_str();
+        if !schema.constraint("valid_values").is_null() {
             return if declared == "list" {
                 Self::Structured
             } else {
@@ -125,7 +116,7 @@ impl FieldKind {
             "boolean" | "" if default.is_boolean() => Self::Checkbox,
             "boolean" => Self::Choice,
             "textarea" => Self::Multiline,
-            "string" | "regex" | "" if text(schema, "default").contains('\n') => Self::Multiline,
+            "string" | "regex" | "" if default.as_str().is_some_and(|text| text.contains('\n')) => Self::Multiline,
             "string" | "regex" => Self::Text,
             "" if default.is_null() || default.is_string() => Self::Text,
             USER | TENANT | GROUP | "deployment_id" | "blueprint_id" | "secret_key" | "capability_value"
@@ -176,7 +167,7 @@ impl FieldKind {
     }
 
     /// Parses the content of a form field.
-    pub(super) fn parse(self, schema: &Value, input: &str) -> Result<Value, String> {
+    pub(super) fn parse(self, schema: &Declaration, input: &str) -> Result<Value, String> {
         match self {
             Self::Text | Self::Multiline | Self::ResourceName | Self::Password => Ok(input.into()),
             Self::Integer => {
@@ -200,7 +191,7 @@ impl FieldKind {
             }
             Self::Structured => {
                 let value = parse_structured(input)?;
-                match text(schema, "type") {
+                match schema.type_name.as_str() {
                     "list" if !value.is_array() => Err("Enter a list.".to_owned()),
                     "dict" if !value.is_object() => Err("Enter a dictionary of keys and values.".to_owned()),
                     _ => Ok(value),

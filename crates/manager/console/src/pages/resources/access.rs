@@ -1,15 +1,18 @@
 //! Access control pages: users, groups, tenants and tokens.
 
 use conclave_auth::Permission;
+use conclave_model::stored;
 use conclave_model::{CountOr, Tenant, Token, User, UserGroup};
 use http::Method;
 use maud::{Markup, html};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::form_field::{FormField, field};
 use super::{
     ResourceForm, ResourcePage, ResourceType, action, delete, entry, form, render_optional, render_optional_time,
 };
-use crate::api::{ApiRequest, resource_path, text};
+use crate::api::{ApiRequest, resource_path};
 use crate::layout::Tab;
 use crate::pages::inputs::{GROUP, PASSWORD, TENANT, USER};
 use crate::status_icons::StatusIcon;
@@ -52,19 +55,21 @@ static USERS: ResourceType<User> = ResourceType {
         form(
             "Set password",
             Permission::UserUpdate,
-            || json!({"username": {"type": USER, "display_label": "User"}, "password": password_field()}),
+            || vec![field("username", USER, "User"), password_field()],
             |values| {
+                let values: UserValues<'_> = stored::read(values);
                 one(
                     Method::POST,
-                    &resource_path("users", text(values, "username")),
-                    &json!({"password": values["password"]}),
+                    &resource_path("users", values.username),
+                    &json!({"password": values.password}),
                 )
             },
         )
         .for_row(),
         form("Link to provider", Permission::OidcSet, link_fields, |values| {
-            let path = resource_path("oidc/links", text(values, "username"));
-            one(Method::PUT, &path, &json!({"subject": values["subject"]}))
+            let values: UserValues<'_> = stored::read(values);
+            let path = resource_path("oidc/links", values.username);
+            one(Method::PUT, &path, &json!({"subject": values.subject}))
         }),
     ],
     actions: &[
@@ -112,7 +117,7 @@ static GROUPS: ResourceType<UserGroup> = ResourceType {
         form(
             "New group",
             Permission::UserGroupCreate,
-            || json!({"group_name": {"type": "string", "display_label": "Name"}}),
+            || vec![field("group_name", "string", "Name")],
             |values| one(Method::POST, "/user-groups", values),
         ),
         form(
@@ -144,8 +149,9 @@ static GROUPS: ResourceType<UserGroup> = ResourceType {
             Permission::UserGroupUpdate,
             mapping_fields,
             |values| {
-                let path = resource_path("user-groups", text(values, "group_name"));
-                one(Method::POST, &path, &json!({"oidc_group": text(values, "oidc_group")}))
+                let values: GroupValues<'_> = stored::read(values);
+                let path = resource_path("user-groups", values.group_name);
+                one(Method::POST, &path, &json!({"oidc_group": values.oidc_group}))
             },
         ),
     ],
@@ -182,13 +188,10 @@ static TENANTS: ResourceType<Tenant> = ResourceType {
     forms: &[form(
         "New tenant",
         Permission::TenantCreate,
-        || json!({"name": {"type": "string", "display_label": "Name"}}),
+        || vec![field("name", "string", "Name")],
         |values| {
-            one(
-                Method::POST,
-                &resource_path("tenants", text(values, "name")),
-                &json!({}),
-            )
+            let values: TenantValues<'_> = stored::read(values);
+            one(Method::POST, &resource_path("tenants", values.name), &json!({}))
         },
     )],
     actions: &[action(
@@ -235,6 +238,30 @@ static TOKENS: ResourceType<Token> = ResourceType {
     summary: None,
 };
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct UserValues<'a> {
+    username: &'a str,
+    password: &'a str,
+    subject: &'a str,
+    tenant_name: Option<&'a str>,
+    role: Option<&'a str>,
+    is_admin: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct GroupValues<'a> {
+    group_name: &'a str,
+    oidc_group: &'a str,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct TenantValues<'a> {
+    name: &'a str,
+}
+
 fn one(method: Method, path: &str, body: &Value) -> Vec<ApiRequest> {
     vec![(method, path.to_owned(), body.clone())]
 }
@@ -247,45 +274,47 @@ fn activation(user: &User, action: &str) -> ApiRequest {
     )
 }
 
-fn password_field() -> Value {
-    json!({"type": PASSWORD, "display_label": "Password", "constraints": [{"min_length": 5}]})
+fn password_field() -> FormField {
+    field("password", PASSWORD, "Password").with_constraint("min_length", 5)
 }
 
-fn new_user_fields() -> Value {
-    let mut fields = with_role(json!({
-        "username": {"type": "string", "display_label": "Username"},
-        "password": password_field(),
-        "tenant_name": {
-            "type": TENANT,
-            "display_label": "Tenant",
-            "required": false,
-            "description": "A user without a role in a tenant sees nothing.",
-        },
-    }));
-    fields["role"]["default"] = "user".into();
-    fields["is_admin"] = json!({
-        "type": "boolean",
-        "default": false,
-        "display_label": "System administrator, with full access to all tenants",
-    });
-    fields
+fn role_field() -> FormField {
+    field("role", "string", "Role").with_constraint("valid_values", ["viewer", "operations", "user", "manager"])
+}
+
+fn new_user_fields() -> Vec<FormField> {
+    vec![
+        field("username", "string", "Username"),
+        password_field(),
+        field("tenant_name", TENANT, "Tenant")
+            .optional()
+            .with_hint("A user without a role in a tenant sees nothing."),
+        role_field().with_default("user"),
+        field(
+            "is_admin",
+            "boolean",
+            "System administrator, with full access to all tenants",
+        )
+        .with_default(false),
+    ]
 }
 
 fn new_user_requests(values: &Value) -> Vec<ApiRequest> {
+    let values: UserValues<'_> = stored::read(values);
     let user = json!({
-        "username": values["username"],
-        "password": values["password"],
-        "role": if values["is_admin"] == true { "sys_admin" } else { "default" },
+        "username": values.username,
+        "password": values.password,
+        "role": if values.is_admin { "sys_admin" } else { "default" },
     });
     let member = |tenant| {
         json!({
-            "username": values["username"],
+            "username": values.username,
             "tenant_name": tenant,
-            "role": values["role"].as_str().unwrap_or("user"),
+            "role": values.role.unwrap_or("user"),
         })
     };
     let assignment = values
-        .get("tenant_name")
+        .tenant_name
         .map(|tenant| (Method::PUT, "/tenants/users".to_owned(), member(tenant)));
     one(Method::PUT, "/users", &user)
         .into_iter()
@@ -293,66 +322,49 @@ fn new_user_requests(values: &Value) -> Vec<ApiRequest> {
         .collect()
 }
 
-fn link_fields() -> Value {
-    let description = "A refused login shows it. The user loses their password and tokens, and keeps what they own.";
-    json!({
-        "username": {"type": USER, "display_label": "User"},
-        "subject": {"type": "string", "display_label": "Subject", "description": description},
-    })
+fn link_fields() -> Vec<FormField> {
+    vec![
+        field("username", USER, "User"),
+        field("subject", "string", "Subject")
+            .with_hint("A refused login shows it. The user loses their password and tokens, and keeps what they own."),
+    ]
 }
 
-fn mapping_fields() -> Value {
-    let description = "Its members join this group at each single sign-on. Leave it empty to remove the mapping.";
-    json!({
-        "group_name": {"type": GROUP, "display_label": "Group"},
-        "oidc_group": {
-            "type": "string",
-            "required": false,
-            "display_label": "Provider group",
-            "description": description,
-        },
-    })
+fn mapping_fields() -> Vec<FormField> {
+    vec![
+        field("group_name", GROUP, "Group"),
+        field("oidc_group", "string", "Provider group")
+            .optional()
+            .with_hint("Its members join this group at each single sign-on. Leave it empty to remove the mapping."),
+    ]
 }
 
-fn token_fields() -> Value {
-    json!({
-        "description": {"type": "string", "display_label": "Description"},
-        "expiration_date": {
-            "type": "string",
-            "required": false,
-            "display_label": "Expiry",
-            "description": "For example, +30d or 2030-01-31 22:00 (UTC).",
-        },
-    })
+fn token_fields() -> Vec<FormField> {
+    vec![
+        field("description", "string", "Description"),
+        field("expiration_date", "string", "Expiry")
+            .optional()
+            .with_hint("For example, +30d or 2030-01-31 22:00 (UTC)."),
+    ]
 }
 
-fn member_fields() -> Value {
-    json!({
-        "username": {"type": USER, "display_label": "User"},
-        "tenant_name": {"type": TENANT, "display_label": "Tenant"},
-    })
+fn member_fields() -> Vec<FormField> {
+    vec![field("username", USER, "User"), field("tenant_name", TENANT, "Tenant")]
 }
 
-fn group_member_fields() -> Value {
-    json!({
-        "group_name": {"type": GROUP, "display_label": "Group"},
-        "username": {"type": USER, "display_label": "User"},
-    })
+fn group_member_fields() -> Vec<FormField> {
+    vec![field("group_name", GROUP, "Group"), field("username", USER, "User")]
 }
 
-fn group_tenant_fields() -> Value {
-    json!({
-        "group_name": {"type": GROUP, "display_label": "Group"},
-        "tenant_name": {"type": TENANT, "display_label": "Tenant"},
-    })
+fn group_tenant_fields() -> Vec<FormField> {
+    vec![
+        field("group_name", GROUP, "Group"),
+        field("tenant_name", TENANT, "Tenant"),
+    ]
 }
 
-fn with_role(mut fields: Value) -> Value {
-    fields["role"] = json!({
-        "type": "string",
-        "display_label": "Role",
-        "constraints": [{"valid_values": ["viewer", "operations", "user", "manager"]}],
-    });
+fn with_role(mut fields: Vec<FormField>) -> Vec<FormField> {
+    fields.push(role_field());
     fields
 }
 

@@ -1,13 +1,16 @@
 //! Administration pages: deployment updates, agents, snapshots, backups and log bundles.
 
 use conclave_auth::Permission;
+use conclave_model::stored::{self, StepAction, UpdateStep};
 use conclave_model::{Agent, ArchiveStatus, Backup, DeploymentUpdate, LogBundle, Snapshot, Time};
 use http::Method;
 use maud::{Markup, html};
+use serde::Deserialize;
 use serde_json::json;
 
+use super::form_field::field;
 use super::{ResourcePage, ResourceType, action, delete, entry, form, render_optional, render_optional_time};
-use crate::api::{encode, resource_path, text};
+use crate::api::{encode, resource_path};
 use crate::formatting::{capitalize, format_bytes, render_time};
 use crate::layout::Tab;
 use crate::status_icons::StatusIcon;
@@ -123,16 +126,17 @@ static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
         "New snapshot",
         Permission::SnapshotCreate,
         || {
-            json!({
-                "id": {"type": "string", "display_label": "Name"},
-                "without_logs": {"type": "boolean", "default": false, "display_label": "Exclude logs"},
-            })
+            vec![
+                field("id", "string", "Name"),
+                field("without_logs", "boolean", "Exclude logs").with_default(false),
+            ]
         },
         |values| {
+            let values: ArchiveValues<'_> = stored::read(values);
             vec![(
                 Method::PUT,
-                resource_path("snapshots", text(values, "id")),
-                json!({"include_logs": values["without_logs"] != true}),
+                resource_path("snapshots", values.id),
+                json!({"include_logs": !values.without_logs}),
             )]
         },
     )],
@@ -208,8 +212,11 @@ static LOG_BUNDLES: ResourceType<LogBundle> = ResourceType {
     forms: &[form(
         "New log bundle",
         Permission::LogBundleCreate,
-        || json!({"id": {"type": "string", "display_label": "Name"}}),
-        |values| vec![(Method::PUT, resource_path("log-bundles", text(values, "id")), json!({}))],
+        || vec![field("id", "string", "Name")],
+        |values| {
+            let values: ArchiveValues<'_> = stored::read(values);
+            vec![(Method::PUT, resource_path("log-bundles", values.id), json!({}))]
+        },
     )],
     actions: &[action(
         "Delete",
@@ -221,24 +228,29 @@ static LOG_BUNDLES: ResourceType<LogBundle> = ResourceType {
     summary: None,
 };
 
+/// The values of the form for a snapshot or a log bundle.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ArchiveValues<'a> {
+    id: &'a str,
+    without_logs: bool,
+}
+
 fn is_complete(status: &ArchiveStatus) -> bool {
     matches!(status, ArchiveStatus::Created | ArchiveStatus::Uploaded)
 }
 
 /// Names the nodes that an update added or removed, and the inputs that it changed.
 fn render_changes(update: &DeploymentUpdate) -> Markup {
-    let nodes = update
-        .steps
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter(|step| step["entity_type"] == "node");
+    let steps: Vec<UpdateStep> = stored::read(&update.steps);
+    let nodes = steps.iter().filter(|step| step.entity_type == "node");
     let nodes = nodes.map(|step| {
-        format!(
-            "{} node {}",
-            if step["action"] == "add" { "added" } else { "removed" },
-            step["entity_id"][1].as_str().unwrap_or_default()
-        )
+        let verb = match step.action {
+            Some(StepAction::Add) => "added",
+            _ => "removed",
+        };
+        let node = step.entity_id.get(1).and_then(|id| id.as_str());
+        format!("{verb} node {}", node.unwrap_or_default())
     });
     let inputs = update
         .new_inputs

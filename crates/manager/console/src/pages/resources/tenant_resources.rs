@@ -2,16 +2,19 @@
 //! groups.
 
 use conclave_auth::Permission;
+use conclave_model::stored;
 use conclave_model::{DeploymentGroup, InstallationState, Plugin, Schedule, Secret, Site};
 use http::Method;
 use maud::{Markup, html};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::form_field::{FormField, field};
 use super::{
     ResourcePage, ResourceType, RowAction, action, delete, entry, form, render_creator, render_optional,
     render_optional_time,
 };
-use crate::api::{ApiRequest, encode, resource_path, text};
+use crate::api::{ApiRequest, encode, resource_path};
 use crate::formatting::{capitalize, pluralize, render_time};
 use crate::layout::Tab;
 use crate::status_icons::StatusIcon;
@@ -70,17 +73,19 @@ static SECRETS: ResourceType<Secret> = ResourceType {
     ],
     forms: &[
         form("New secret", Permission::SecretCreate, new_secret_fields, |values| {
+            let values: SecretValues<'_> = stored::read(values);
             vec![(
                 Method::PUT,
-                resource_path("secrets", text(values, "key")),
-                json!({"value": values["value"], "is_hidden_value": values["is_hidden_value"] == true}),
+                resource_path("secrets", values.key),
+                json!({"value": values.value, "is_hidden_value": values.is_hidden_value}),
             )]
         }),
         form("Change value", Permission::SecretUpdate, secret_fields, |values| {
+            let values: SecretValues<'_> = stored::read(values);
             vec![(
                 Method::PATCH,
-                resource_path("secrets", text(values, "key")),
-                json!({"value": values["value"]}),
+                resource_path("secrets", values.key),
+                json!({"value": values.value}),
             )]
         })
         .for_row(),
@@ -122,10 +127,11 @@ static SITES: ResourceType<Site> = ResourceType {
         ("Created by", |site, _| render_creator(&site.owner)),
     ],
     forms: &[form("New site", Permission::SiteCreate, site_fields, |values| {
+        let values: SiteValues<'_> = stored::read(values);
         vec![(
             Method::PUT,
-            resource_path("sites", text(values, "name")),
-            json!({"location": values["location"]}),
+            resource_path("sites", values.name),
+            json!({"location": values.location}),
         )]
     })],
     actions: &[action(
@@ -179,16 +185,13 @@ static SCHEDULES: ResourceType<Schedule> = ResourceType {
         Permission::ExecutionScheduleCreate,
         schedule_fields,
         |values| {
+            let values: ScheduleValues<'_> = stored::read(values);
             let body = json!({
-                "workflow_id": values["workflow_id"],
-                "since": values["since"],
-                "recurrence": values["recurrence"],
+                "workflow_id": values.workflow_id,
+                "since": values.since,
+                "recurrence": values.recurrence,
             });
-            vec![(
-                Method::PUT,
-                schedule_path(text(values, "id"), text(values, "deployment_id")),
-                body,
-            )]
+            vec![(Method::PUT, schedule_path(values.id, values.deployment_id), body)]
         },
     )],
     actions: &[
@@ -244,52 +247,65 @@ static GROUPS: ResourceType<DeploymentGroup> = ResourceType {
     summary: None,
 };
 
-fn secret_fields() -> Value {
-    json!({"key": {"type": "string", "display_label": "Name"}, "value": {"type": "textarea", "display_label": "Value"}})
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct SecretValues<'a> {
+    key: &'a str,
+    value: &'a str,
+    is_hidden_value: bool,
 }
 
-fn new_secret_fields() -> Value {
+fn secret_fields() -> Vec<FormField> {
+    vec![field("key", "string", "Name"), field("value", "textarea", "Value")]
+}
+
+fn new_secret_fields() -> Vec<FormField> {
+    let label = "Hide the value from other users, except managers";
+    let is_hidden = field("is_hidden_value", "boolean", label)
+        .with_default(false)
+        .with_hint("Otherwise every member of the tenant can read it, even a viewer.");
     let mut fields = secret_fields();
-    fields["is_hidden_value"] = json!({
-        "type": "boolean",
-        "default": false,
-        "display_label": "Hide the value from other users, except managers",
-    });
-    fields["is_hidden_value"]["description"] =
-        "Otherwise every member of the tenant can read it, even a viewer.".into();
+    fields.push(is_hidden);
     fields
 }
 
-fn site_fields() -> Value {
-    json!({
-        "name": {"type": "string", "display_label": "Name"},
-        "location": {
-            "type": "string",
-            "required": false,
-            "display_label": "Location",
-            "description": "Latitude and longitude, for example 52.52, 13.40",
-        },
-    })
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct SiteValues<'a> {
+    name: &'a str,
+    location: Option<&'a str>,
 }
 
-fn schedule_fields() -> Value {
-    json!({
-        "id": {"type": "string", "display_label": "Name"},
-        "deployment_id": {"type": "deployment_id", "display_label": "Deployment"},
-        "workflow_id": {"type": "string", "display_label": "Workflow",
-            "description": "It runs without a confirmation, even if it deletes instances, as uninstall does."},
-        "since": {
-            "type": "string",
-            "display_label": "Start time",
-            "description": "For example, 2027-01-31 22:00 (UTC) or +2h",
-        },
-        "recurrence": {
-            "type": "string",
-            "required": false,
-            "display_label": "Repeat every",
-            "description": "For example, 15 minutes or 1 day. Leave empty to run once.",
-        },
-    })
+fn site_fields() -> Vec<FormField> {
+    vec![
+        field("name", "string", "Name"),
+        field("location", "string", "Location")
+            .optional()
+            .with_hint("Latitude and longitude, for example 52.52, 13.40"),
+    ]
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ScheduleValues<'a> {
+    id: &'a str,
+    deployment_id: &'a str,
+    workflow_id: &'a str,
+    since: &'a str,
+    recurrence: Option<&'a str>,
+}
+
+fn schedule_fields() -> Vec<FormField> {
+    vec![
+        field("id", "string", "Name"),
+        field("deployment_id", "deployment_id", "Deployment"),
+        field("workflow_id", "string", "Workflow")
+            .with_hint("It runs without a confirmation, even if it deletes instances, as uninstall does."),
+        field("since", "string", "Start time").with_hint("For example, 2027-01-31 22:00 (UTC) or +2h"),
+        field("recurrence", "string", "Repeat every")
+            .optional()
+            .with_hint("For example, 15 minutes or 1 day. Leave empty to run once."),
+    ]
 }
 
 fn schedule_path(id: &str, deployment: &str) -> String {

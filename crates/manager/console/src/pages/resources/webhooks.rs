@@ -1,13 +1,16 @@
 //! The page of a tenant's webhooks, with their latest deliveries.
 
 use conclave_auth::Permission;
+use conclave_model::stored;
 use conclave_model::{DeliveryState, Webhook, WebhookDelivery, WebhookEventType};
 use http::Method;
 use maud::{Markup, html};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::form_field::{FormField, field};
 use super::{ResourceForm, ResourcePage, ResourceType, action, delete, entry, form};
-use crate::api::{ApiRequest, resource_path, text};
+use crate::api::{ApiRequest, resource_path};
 use crate::formatting::{pluralize, render_time};
 use crate::layout::Tab;
 use crate::pages::inputs::PASSWORD;
@@ -74,32 +77,48 @@ static WEBHOOKS: ResourceType<Webhook> = ResourceType {
     summary: None,
 };
 
-fn optional(label: &str, description: &str) -> Value {
-    json!({"type": "string", "required": false, "display_label": label, "description": description})
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct WebhookValues<'a> {
+    name: &'a str,
+    url: &'a str,
+    format: Option<&'a str>,
+    workflows: &'a str,
+    labels: &'a str,
+    console_url: Option<&'a str>,
+    authorization: Option<&'a str>,
+    ca_cert: Option<&'a str>,
 }
 
-fn fields() -> Value {
-    let mut fields = json!({
-        "name": {"type": "string", "display_label": "Name", "description": "It replaces a webhook with this name."},
-        "url": {"type": "string", "display_label": "URL"},
-        "format": {
-            "default": "json",
-            "display_label": "Format",
-            "constraints": [{"valid_values": ["json", "slack", "teams"]}],
-        },
-    });
+fn fields() -> Vec<FormField> {
+    let mut fields = vec![
+        field("name", "string", "Name").with_hint("It replaces a webhook with this name."),
+        field("url", "string", "URL"),
+        field("format", "string", "Format")
+            .with_default("json")
+            .with_constraint("valid_values", ["json", "slack", "teams"]),
+    ];
     for (_, name, caption, default) in EVENTS {
-        fields[name] = json!({"type": "boolean", "default": default, "display_label": caption});
+        fields.push(field(name, "boolean", caption).with_default(default));
     }
-    fields["workflows"] = optional("Workflows", "For example, install, update. Leave empty for all.");
-    fields["labels"] = optional(
-        "Labels",
-        "For example, env=prod, team. A deployment must have all of them.",
-    );
-    fields["console_url"] = optional("Address for links", "For example, that of your load balancer.");
-    fields["authorization"] = json!({"type": PASSWORD, "required": false, "display_label": "Authorization header"});
-    fields["ca_cert"] = json!({"type": "textarea", "required": false, "display_label": "CA certificate"});
+    fields.extend([
+        field("workflows", "string", "Workflows")
+            .optional()
+            .with_hint("For example, install, update. Leave empty for all."),
+        field("labels", "string", "Labels")
+            .optional()
+            .with_hint("For example, env=prod, team. A deployment must have all of them."),
+        field("console_url", "string", "Address for links")
+            .optional()
+            .with_hint("For example, that of your load balancer."),
+        field("authorization", PASSWORD, "Authorization header").optional(),
+        field("ca_cert", "textarea", "CA certificate").optional(),
+    ]);
     fields
+}
+
+fn split_list(text: &str) -> Vec<&str> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty()).collect()
 }
 
 fn requests(values: &Value) -> Vec<ApiRequest> {
@@ -107,24 +126,18 @@ fn requests(values: &Value) -> Vec<ApiRequest> {
         .into_iter()
         .filter(|(_, name, _, default)| values[*name].as_bool().unwrap_or(*default));
     let events: Vec<_> = chosen.map(|(event, ..)| event).collect();
-    let list = |name| {
-        text(values, name)
-            .split(',')
-            .map(str::trim)
-            .filter(|item| !item.is_empty())
-            .collect::<Vec<_>>()
-    };
+    let values: WebhookValues<'_> = stored::read(values);
     let body = json!({
-        "url": values["url"],
-        "format": values["format"].as_str().unwrap_or("json"),
+        "url": values.url,
+        "format": values.format.unwrap_or("json"),
         "events": events,
-        "workflows": list("workflows"),
-        "labels": list("labels"),
-        "console_url": values["console_url"],
-        "authorization": values["authorization"],
-        "ca_cert": values["ca_cert"],
+        "workflows": split_list(values.workflows),
+        "labels": split_list(values.labels),
+        "console_url": values.console_url,
+        "authorization": values.authorization,
+        "ca_cert": values.ca_cert,
     });
-    vec![(Method::PUT, resource_path("webhooks", text(values, "name")), body)]
+    vec![(Method::PUT, resource_path("webhooks", values.name), body)]
 }
 
 fn render_subscription(webhook: &Webhook) -> Markup {

@@ -1,0 +1,41 @@
+//! Declares the fields of the console's own forms, which are rendered like the inputs of a blueprint.
+
+use conclave_model::stored::Declaration;
+use serde_json::Value;
+
+pub(super) struct FormField {
+    pub(super) name: &'static str,
+    pub(super) declaration: Declaration,
+}
+
+/// Returns a required field.
+pub(super) fn field(name: &'static str, type_name: &str, label: &str) -> FormField {
+    let declaration = Declaration {
+        type_name: type_name.to_owned(),
+        display_label: label.to_owned(),
+        ..Declaration::default()
+    };
+    FormField { name, declaration }
+}
+
+impl FormField {
+    pub(super) fn optional(mut self) -> Self {
+        self.declaration.required = Some(false);
+        self
+    }
+
+    pub(super) fn with_default(mut self, default: impl Into<Value>) -> Self {
+        self.declaration.default = Some(default.into());
+        self
+    }
+
+    pub(super) fn with_hint(mut self, hint: &str) -> Self {
+        self.declaration.description = hint.to_owned();
+        self
+    }
+
+    pub(super) fn with_constraint(mut self, operator: &str, argument: impl Into<Value>) -> Self {
+        self.declaration.add_constraint(operator, argument);
+        self
+    }
+}
