@@ -21,4 +21,4 @@ mod wire;
 
 pub use error::GossipError;
 pub use packet_size::carries_full_size_packets;
-pub use service::{Gossip, GossipOptions, PORT_DEFAULT};
+pub use service::{Gossip, GossipOptions};

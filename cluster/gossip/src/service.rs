@@ -25,8 +25,6 @@ use crate::detector::{Detector, HealthSummary, Heartbeat, Input, Output, PeerVie
 use crate::packet_size::{self, ECHO_REQUEST, ECHO_TIMEOUT, carries_full_size_packets};
 use crate::wire::{Codec, MESSAGE_BYTES_MAX};
 
-/// The default port, which is the same as Consul's gossip port.
-pub const PORT_DEFAULT: u16 = 8301;
 /// Timeout for a TCP probe, including connecting and the response.
 const PROBE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(900);
 const NAME_RESOLUTION_INTERVAL: Duration = Duration::from_secs(2);

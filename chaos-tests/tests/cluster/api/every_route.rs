@@ -16,18 +16,7 @@ const PASSWORD: &str = "long-enough-1";
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MARKER: &str = "marker-5f2c";
 const DEPLOYMENT: &str = "shop-berlin";
-const BLUEPRINT: &str = "
-inputs: {password: {}}
-node_templates:
-  web_server:
-    type: cloudify.nodes.Root
-    interfaces:
-      cloudify.interfaces.lifecycle:
-        create:
-          implementation: create.sh
-          executor: central_deployment_agent
-          inputs: {PASSWORD: {get_input: password}, UPPER: {string_upper: {get_input: password}}}
-";
+const SCRIPT_INPUTS: &str = "inputs: {PASSWORD: {get_input: password}, UPPER: {string_upper: {get_input: password}}}";
 const SCRIPT: &str =
     "#!/bin/sh\necho $PASSWORD $UPPER\nctx instance runtime-properties state \"password=$PASSWORD $UPPER\"";
 /// The lists that show what the objects of a tenant are.
@@ -87,7 +76,9 @@ async fn create_objects(admin: &Api, visibility: &str) -> BTreeMap<&'static str,
     let test = admin.send("POST /webhooks/team-chat/test", json!({})).await;
     assert!(!test.to_string().contains(MARKER), "{test}");
     let blueprint = format!("web-shop?visibility={visibility}");
-    admin.upload(&blueprint, BLUEPRINT, &[("create.sh", SCRIPT)]).await;
+    let nodes = super::node_with_create_script("web_server", SCRIPT_INPUTS);
+    let source = format!("inputs: {{password: {{}}}}\n{nodes}");
+    admin.upload(&blueprint, &source, &[("create.sh", SCRIPT)]).await;
     let inputs = json!({"password": {"get_secret": "db_password"}});
     send(
         "PUT /deployments/shop-berlin",

@@ -20,6 +20,7 @@ mod file_server;
 mod files_command;
 mod hooks;
 mod idempotency_keys;
+mod included_fields;
 mod isolation;
 mod manual_blueprints;
 mod memory_limits;
@@ -35,6 +36,7 @@ mod progress;
 mod references;
 pub(crate) mod resources;
 mod scale_in;
+mod script_sources;
 mod secret_masks;
 mod side_effects;
 mod snapshot_uploads;
@@ -54,3 +56,17 @@ pub(crate) mod webhooks;
 mod workdirs;
 mod worker_routes;
 mod workflows;
+
+/// Returns the `node_templates` of one node that runs `create.sh` on the manager. `options` has the operation's other
+/// keys, in YAML's flow style.
+fn node_with_create_script(name: &str, options: &str) -> String {
+    format!(
+        "node_templates:
+  {name}:
+    type: cloudify.nodes.Root
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        create: {{implementation: create.sh, executor: central_deployment_agent, {options}}}
+"
+    )
+}

@@ -56,11 +56,6 @@ impl Snapshot {
         sizes.values().sum()
     }
 
-    /// Returns the number of Consul keys.
-    pub fn key_count(&self) -> usize {
-        self.keys.len()
-    }
-
     /// Removes files from the snapshot, for example because their contents are lost.
     pub fn remove_files(&mut self, paths: &[FilePath]) {
         for path in paths {

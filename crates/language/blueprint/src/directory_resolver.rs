@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::{Component, Path, PathBuf};
 
 use crate::builtin_types;
-use crate::resolver::{Import, PluginMetadata, PluginVersionRule, Resolver, StoredPlugin};
+use crate::resolver::{Import, PluginMetadata, Resolver, StoredPlugin};
 
 /// Prefix of the location of a built-in file.
 const BUILTIN_PREFIX: &str = "builtin:";
@@ -20,7 +20,6 @@ pub struct DirectoryResolver {
     root: PathBuf,
     resources: Vec<Resources>,
     records: HashMap<String, PluginMetadata>,
-    rules: HashMap<String, PluginVersionRule>,
 }
 
 /// A resource directory.
@@ -82,13 +81,6 @@ impl DirectoryResolver {
     #[must_use]
     pub fn with_plugin_record(mut self, package: &str, record: PluginMetadata) -> Self {
         self.records.insert(package.to_owned(), record);
-        self
-    }
-
-    /// Sets the version rule of a plugin.
-    #[must_use]
-    pub fn with_plugin_rule(mut self, package: &str, rule: PluginVersionRule) -> Self {
-        self.rules.insert(package.to_owned(), rule);
         self
     }
 
@@ -235,10 +227,6 @@ impl Resolver for DirectoryResolver {
             }
         };
         dirs.map(stored).collect()
-    }
-
-    fn plugin_rule(&self, package: &str) -> PluginVersionRule {
-        self.rules.get(package).cloned().unwrap_or_default()
     }
 
     fn blueprint(&self, id: &str) -> Option<String> {

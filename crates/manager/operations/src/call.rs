@@ -241,25 +241,6 @@ impl OperationCall {
             .chain([("__cloudify_context".to_owned(), context.into())])
             .collect()
     }
-
-    /// Builds a call from the `kwargs` of a task message, which contain the context as `__cloudify_context`.
-    ///
-    /// # Errors
-    /// See [`OperationContext::parse`].
-    pub fn from_kwargs(mut kwargs: Map<String, Value>, subject: Subject) -> Result<Self, ContextError> {
-        let context = kwargs
-            .shift_remove("__cloudify_context")
-            .ok_or(ContextError::Missing("__cloudify_context"))?;
-        let context = OperationContext::parse(&context)?;
-        let token = string_field(&context.fields, "execution_token")?.unwrap_or_default();
-        Ok(Self {
-            context,
-            inputs: kwargs,
-            subject,
-            plugin: PluginSpec::default(),
-            token: token.into(),
-        })
-    }
 }
 
 fn string_field(fields: &Map<String, Value>, field: &'static str) -> Result<Option<String>, ContextError> {
@@ -318,24 +299,20 @@ mod tests {
     }
 
     #[test]
-    fn from_kwargs_separates_context_from_inputs() {
-        let kwargs = json!({
-            "script_path": "a.sh",
-            "__cloudify_context": {
-                "task_name": "script_runner.tasks.run", "task_id": "t", "tenant": {"name": "default_tenant"},
-                "operation": {"name": "cloudify.interfaces.lifecycle.create", "retry_number": 0}, "timeout": "2.5",
-                "execution_env": {"A": 1},
-            },
+    fn context_has_the_fields_of_a_task_message() {
+        let fields = json!({
+            "task_name": "script_runner.tasks.run", "task_id": "t", "tenant": {"name": "default_tenant"},
+            "operation": {"name": "cloudify.interfaces.lifecycle.create", "retry_number": 0}, "timeout": "2.5",
+            "execution_env": {"A": 1},
         });
-        let call = OperationCall::from_kwargs(kwargs.as_object().unwrap().clone(), Subject::Deployment).unwrap();
-        assert_eq!(call.inputs.len(), 1);
-        assert_eq!(call.context.tenant.as_deref(), Some("default_tenant"));
+        let context = OperationContext::parse(&fields).unwrap();
+        assert_eq!(context.tenant.as_deref(), Some("default_tenant"));
         assert_eq!(
-            call.context.operation_name.as_deref(),
+            context.operation_name.as_deref(),
             Some("cloudify.interfaces.lifecycle.create")
         );
-        assert_eq!(call.context.timeout, Some(2.5));
-        assert_eq!(call.context.execution_env, [("A".to_string(), "1".to_string())]);
+        assert_eq!(context.timeout, Some(2.5));
+        assert_eq!(context.execution_env, [("A".to_string(), "1".to_string())]);
     }
 
     #[test]

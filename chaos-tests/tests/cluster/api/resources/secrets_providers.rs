@@ -189,18 +189,7 @@ async fn a_provider_does_not_bypass_the_protection_of_secrets() {
         .await;
 }
 
-const USES_PASSWORD: &str = "node_templates:
-  n:
-    type: cloudify.nodes.Root
-    interfaces:
-      cloudify.interfaces.lifecycle:
-        create:
-          implementation: create.sh
-          executor: central_deployment_agent
-          inputs: {password: {get_secret: password}}
-          max_retries: 200
-          retry_interval: 1
-";
+const USES_PASSWORD: &str = "inputs: {password: {get_secret: password}}, max_retries: 200, retry_interval: 1";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operations_and_schedules_outlast_a_sealed_vault() {
@@ -211,7 +200,7 @@ async fn operations_and_schedules_outlast_a_sealed_vault() {
     api.send("PUT /secrets/password", reference("vault", "web")).await;
     api.deploy(
         "app",
-        USES_PASSWORD,
+        &crate::api::node_with_create_script("n", USES_PASSWORD),
         &[("create.sh", "#!/bin/sh\n[ \"$password\" = sesame ]")],
     )
     .await;

@@ -229,12 +229,6 @@ pub fn complete(
     }
 }
 
-/// Returns the value that the defaults of a data type produce, or `None` if they are not sufficient for a valid value.
-pub fn fill_defaults(type_name: &str, types: &DataTypes) -> Option<Value> {
-    types.get(type_name)?;
-    complete(&Map::new().into(), Some(type_name), types, "").ok()
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -6,8 +6,8 @@
 
 mod complete;
 
+pub use complete::complete;
 pub(crate) use complete::{Completion, PropertyError, PropertyErrorKind};
-pub use complete::{complete, fill_defaults};
 
 pub use crate::primitive::{is_id_type, is_primitive, is_valid_regex, matches_primitive_type, primitive_types};
 
