@@ -75,10 +75,10 @@ pub(super) fn programs(config: &NodeConfig) -> Vec<Check> {
     };
     let rabbitmq = conclave_messaging::installed_rabbitmq(&config.data_dir, config.rabbitmq_dir.as_deref());
     let influxdb = || {
-        let line = output_of("influxd", &["version"]).context("metrics and policies need InfluxDB 1.x")?;
+        let line = output_of("influxd", &["version"]).context("metrics need InfluxDB 1.x")?;
         ensure!(
             line.contains(" v1.") || line.contains(" 1."),
-            "{line}: metrics and policies need InfluxDB 1.x"
+            "{line}: metrics need InfluxDB 1.x"
         );
         Ok(line)
     };
