@@ -7,6 +7,7 @@ import math
 import sys
 
 import page
+from harness.results import quantile, table_header, table_row
 
 OURS = 'Conclave'
 COLOURS = ['#2f6fc0', '#c2571a', '#7a8699', '#8a5fb0']
@@ -23,12 +24,6 @@ RETURNS = {
 }
 
 
-def quantile(values, share):
-    """The nearest rank."""
-    ordered = sorted(values)
-    return ordered[max(math.ceil(share * len(ordered)), 1) - 1]
-
-
 def cell(values):
     if not values:
         return '–'
@@ -42,10 +37,10 @@ def seconds(result, fault, key):
 
 def table(results):
     names = list(results)
-    lines = ['| Seconds: p50, p99, maximum (trials) | ' + ' | '.join(names) + ' |', '| --- |' + ' --- |' * len(names)]
+    lines = [table_header('Seconds: p50, p99, maximum (trials)', *names)]
 
     def row(what, cells):
-        lines.append(f'| {what} | ' + ' | '.join(cells) + ' |')
+        lines.append(table_row(what, *cells))
 
     for fault, what in FAULTS.items():
         row(f'no write acknowledged: {what}', [cell(seconds(results[name], fault, 'gap')) for name in names])

@@ -1,32 +1,22 @@
 """What a manager takes for the work of a day: large blueprints, many small ones, lists, and log lines."""
 import concurrent.futures
-import itertools
-import os
-import pathlib
-import re
 import statistics
-import subprocess
-import sys
-import tempfile
 import threading
-import time
 
-import scripts
+from harness.arguments import cluster_parser, parse_with_rounds
+from harness.client import Client
+from harness.cluster import Cluster, run_sql, start_cluster
+from harness.measurements import UNIQUE_PARAMETER, latency, request_rate, resident_mib, timed
+from harness.workloads import (
+    DEPLOYMENTS,
+    HEAD,
+    HELLO,
+    LOG_LINES,
+    LOG_SCRIPT,
+)
 
-HEAD = 'tosca_definitions_version: cloudify_dsl_1_3\nimports: [cloudify/types/types.yaml]\nnode_templates:\n'
 EMPTY_NODES = (1000, 10000)
-DEPLOYMENTS = 50
-HELLO = HEAD + '''  hello:
-    type: cloudify.nodes.Root
-    interfaces:
-      cloudify.interfaces.lifecycle:
-        start: {implementation: hello.sh, executor: central_deployment_agent}
-'''
-LINES = 100000
 INSTANCES = 50000
-TALK = f'''#!/bin/sh
-seq {LINES}
-'''
 LISTS = ('blueprints', 'deployments', 'nodes', 'node-instances', 'executions', 'events')
 STORED = 100000
 # Copies of the first hello world. Lists don't read plans, and nobody has to check references.
@@ -44,20 +34,11 @@ INSERT INTO {table} OVERRIDING SYSTEM VALUE SELECT copy.* FROM made m, (SELECT t
     ('nodes', 't.deployment_row_id = f.id', "'deployment_row_id', m.id"),
     ('executions', "t.deployment_row_id = f.id AND t.workflow_id = 'install'", "'id', gen_random_uuid(), 'deployment_row_id', m.id, 'token_hash', NULL"),
 )) + 'VACUUM ANALYZE;'
-# A flag that is not raised asks for nothing, and makes each request one that nobody has sent before.
-NEW = '&_%d=false'
-WRK = f'n = 0; path = wrk.path; function request() n = n + 1; return wrk.format(nil, path .. string.format("{NEW}", n)) end'
-SECONDS = 2
+WRK = f'n = 0; path = wrk.path; function request() n = n + 1; return wrk.format(nil, path .. string.format("{UNIQUE_PARAMETER}", n)) end'
 
 
 def nodes(size):
     return HEAD + ''.join(f'  n{number}: {{type: cloudify.nodes.Root}}\n' for number in range(size))
-
-
-def timed(work):
-    began = time.perf_counter()
-    work()
-    return time.perf_counter() - began
 
 
 def large_blueprints(manager, rounds):
@@ -78,36 +59,36 @@ def large_blueprints(manager, rounds):
         print(f'{size:11}  {shown[0]:8.2f}{shown[1]:8.2f}{shown[2]:9.2f}{shown[3]:11.2f}')
 
 
-def many_deployments(facts):
+def many_deployments(cluster):
     """Seconds for as many hello worlds at once, created and installed."""
     own = threading.local()
 
     def one(number):
         if not hasattr(own, 'manager'):
-            own.manager = scripts.Manager(facts)
+            own.manager = cluster.client()
         own.manager.create('hello', f'hello-{number}')
         own.manager.run(f'hello-{number}', 'install')
 
-    scripts.Manager(facts).upload_files('hello', {'blueprint.yaml': HELLO, 'hello.sh': '#!/bin/sh\necho hello\n'})
+    cluster.client().upload_files('hello', {'blueprint.yaml': HELLO, 'hello.sh': '#!/bin/sh\necho hello\n'})
     with concurrent.futures.ThreadPoolExecutor(DEPLOYMENTS) as pool:
         taken = timed(lambda: list(pool.map(one, range(DEPLOYMENTS))))
     print(f'{DEPLOYMENTS} deployments of hello world at once, created and installed: {taken:.1f} s')
 
 
 def log_lines(manager, rounds):
-    files = {'blueprint.yaml': HELLO, 'hello.sh': TALK}
+    files = {'blueprint.yaml': HELLO, 'hello.sh': LOG_SCRIPT}
     manager.upload_files('talk', files)
     taken = statistics.median(manager.install('talk', f'talk-{number}') for number in range(rounds))
-    print(f'log lines of a script: {LINES / taken:.0f} a second')
+    print(f'log lines of a script: {LOG_LINES / taken:.0f} a second')
 
 
-def last_page(manager: scripts.Manager) -> None:
+def last_page(manager: Client) -> None:
     execution = manager.call('GET', '/executions?deployment_id=talk-0&workflow_id=install')['items'][0]['id']
-    page = f'/events?execution_id={execution}&_size=100&_offset={LINES - 100}&_sort=reported_timestamp'
-    print(f'the last page of 100 of {LINES} log lines: {latency(manager, page):.1f} ms')
+    page = f'/events?execution_id={execution}&_size=100&_offset={LOG_LINES - 100}&_sort=reported_timestamp'
+    print(f'the last page of 100 of {LOG_LINES} log lines: {latency(manager, page):.1f} ms')
 
 
-def many_instances(manager: scripts.Manager) -> None:
+def many_instances(manager: Client) -> None:
     """Two deployments of them, so that lists have 100,000."""
     node = f'  n: {{type: cloudify.nodes.Root, capabilities: {{scalable: {{properties: {{default_instances: {INSTANCES}}}}}}}}}\n'
     manager.upload_files('many', {'blueprint.yaml': HEAD + node})
@@ -116,33 +97,9 @@ def many_instances(manager: scripts.Manager) -> None:
     print(f'{INSTANCES} instances of one node: created in {created:.1f} s, installed in {manager.run("many", "install"):.1f} s')
 
 
-def copies(facts: dict) -> None:
-    folder = pathlib.Path(facts['nodes'][0]['data_dir'], 'postgres')
-    psql = ['psql', '-Xq', '-v', 'ON_ERROR_STOP=1', '-h', str(folder / 'run'), '-U', 'conclave', 'conclave']
-    subprocess.run(psql, input=COPIES, text=True, check=True, env={**os.environ, 'PGPASSFILE': str(folder / 'passfile')})
-
-
-def latency(manager: scripts.Manager, path: str, is_repeated: bool = False) -> float:
-    """The median of one client, in milliseconds."""
-    times = []
-    end, numbers = time.perf_counter() + SECONDS, itertools.count()
-    while time.perf_counter() < end:
-        asked = path if is_repeated else path + NEW % next(numbers)
-        times.append(timed(lambda: manager.send('GET', asked)))
-    return statistics.median(times) * 1000
-
-
-def rate(manager: scripts.Manager, path: str, is_repeated: bool = False) -> float:
+def rate(manager: Client, path: str, is_repeated: bool = False) -> float:
     """Requests a second of 16 clients."""
-    headers = [f'--header={name}: {value}' for name, value in manager.headers.items()]
-    url = f'https://{manager.connection.host}:{manager.connection.port}/api/v3.1{path}'
-    wrk = ['wrk', '-t1', '-c16', f'-d{SECONDS}s', *headers, url]
-    with tempfile.NamedTemporaryFile('w') as script:
-        print('' if is_repeated else WRK, file=script, flush=True)
-        said = subprocess.run([*wrk, '-s', script.name], check=True, capture_output=True, text=True).stdout
-    if 'Non-2xx' in said:
-        sys.exit(f'{path}: {said}')
-    return float(re.findall(r'Requests/sec: *([\d.]+)', said)[0])
+    return request_rate(f'{manager.url}/api/v3.1{path}', manager.headers, '' if is_repeated else WRK, connections=16)
 
 
 def lists(manager):
@@ -154,26 +111,25 @@ def lists(manager):
         print(f'{path:27}{stored:7}{" ".join(figures)}')
 
 
-def memory(facts: dict) -> None:
-    pid = pathlib.Path(facts['nodes'][0]['data_dir'], 'manager.lock').read_text().strip()
-    most, now = re.findall(r'Vm(?:HWM|RSS):\s*(\d+)', pathlib.Path(f'/proc/{pid}/status').read_text())
-    print(f'the manager has {int(now) >> 10} MiB, and had {int(most) >> 10} at most')
+def memory(cluster: Cluster) -> None:
+    pid = cluster.manager_pid()
+    print(f'the manager has {resident_mib(pid)} MiB, and had {resident_mib(pid, is_peak=True)} at most')
 
 
 def main():
-    local, rounds = sys.argv[1], int(sys.argv[2]) if len(sys.argv) > 2 else 3
-    with tempfile.TemporaryDirectory(dir=scripts.PLACE) as folder, scripts.cluster(local, folder) as facts:
-        manager = scripts.Manager(facts)
-        large_blueprints(manager, rounds)
-        many_deployments(facts)
-        log_lines(manager, rounds)
+    options = parse_with_rounds(cluster_parser(__doc__), 3)
+    with start_cluster(options.program, nodes=1) as cluster:
+        manager = cluster.client()
+        large_blueprints(manager, options.rounds)
+        many_deployments(cluster)
+        log_lines(manager, options.rounds)
         many_instances(manager)
-        copies(facts)
+        run_sql(cluster.data_dir() / 'postgres', COPIES, 'conclave')
         # The server has closed the idle connection meanwhile.
-        manager = scripts.Manager(facts)
+        manager = cluster.client()
         last_page(manager)
         lists(manager)
-        memory(facts)
+        memory(cluster)
 
 
 if __name__ == '__main__':

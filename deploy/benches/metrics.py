@@ -3,18 +3,22 @@ import concurrent.futures
 import json
 import pathlib
 import random
-import re
 import ssl
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 import urllib.parse
 
 import pika
-import scripts
-from manager import HEAD, HELLO, latency, timed
+from harness.arguments import cluster_parser
+from harness.client import Client
+from harness.cluster import Cluster, start_cluster
+from harness.measurements import cpu_seconds, latency, resident_mib, timed
+from harness.workloads import (
+    HEAD,
+    HELLO,
+)
 
 SERIES, STEP, DAY = 1000, 10, 85000
 SINGLY = 50000
@@ -48,18 +52,18 @@ VACUUM ANALYZE; SELECT pg_size_pretty(pg_total_relation_size('points')) || ' on 
 ''' for count in (1, 10, 1000))
 
 
-def usage(data: str) -> dict[str, tuple[float, int]]:
+def usage(data: pathlib.Path) -> dict[str, tuple[float, int]]:
     """Seconds of processor time and resident MiB of the node's manager, broker and InfluxDB."""
     found = {}
     for process in pathlib.Path('/proc').glob('[0-9]*'):
         try:
-            name, fields = re.findall(r'\((.*)\) (.*)', (process / 'stat').read_text())[0]
+            name = (process / 'comm').read_text().strip()
             places = (process / 'cmdline').read_text() + str((process / 'cwd').readlink())
+            if name in ('conclave', 'beam.smp', 'influxd') and str(data.parent) in places:
+                pid = int(process.name)
+                found[name] = (cpu_seconds(pid), resident_mib(pid))
         except OSError:
             continue
-        if name in ('conclave', 'beam.smp', 'influxd') and str(pathlib.Path(data).parent) in places:
-            numbers = fields.split()
-            found[name] = ((int(numbers[11]) + int(numbers[12])) / 100, int(numbers[21]) // 256)
     return found
 
 
@@ -70,16 +74,16 @@ def path(query: str) -> str:
 class Host:
     """Publishes as an agent does."""
 
-    def __init__(self, manager: scripts.Manager, facts: dict, name: str, blueprint: str) -> None:
+    def __init__(self, manager: Client, cluster: Cluster, name: str, blueprint: str) -> None:
         manager.upload_files(name, {'blueprint.yaml': blueprint})
         manager.create(name, name)
-        self.manager, self.data = manager, facts['nodes'][0]['data_dir']
+        self.manager, self.data = manager, cluster.data_dir()
         self.instance = manager.call('GET', f'/node-instances?deployment_id={name}')['items'][0]['id']
         agent = manager.call('PUT', f'/agents/{name}', {'node_instance_id': self.instance, 'state': 'created'})
         self.channel = pika.BlockingConnection(pika.ConnectionParameters(
             manager.connection.host, 5671, connection_attempts=30, heartbeat=0,
             credentials=pika.PlainCredentials(agent['rabbitmq_username'], agent['rabbitmq_password']),
-            ssl_options=pika.SSLOptions(ssl.create_default_context(cafile=facts['ca_cert'])))).channel()
+            ssl_options=pika.SSLOptions(ssl.create_default_context(cafile=cluster.facts['ca_cert'])))).channel()
 
     def point(self, name: str, number: int) -> dict:
         return {'node_id': self.instance, 'name': name, 'path': f'{number:03}', 'metric': random.randrange(1000) / 10, 'time': 'TIME'}
@@ -107,8 +111,8 @@ class Host:
             print(f'  {process:9} {(seconds - before[process][0]) / (count * each) * 1e5:.2f} cores at 100,000 a second, {memory} MiB')
 
 
-def metrics(manager: scripts.Manager, facts: dict) -> None:
-    host = Host(manager, facts, 'day', HOST)
+def metrics(manager: Client, cluster: Cluster) -> None:
+    host = Host(manager, cluster, 'day', HOST)
     host.publish('single', 1, SINGLY, 1)
     host.publish('load', SERIES, DAY // STEP, STEP)
     for count, pattern, step in ((1, '000', '5m'), (10, '00.', '5m'), (100, '0..', '5m'), (1000, '...', '5m'), (1000, '...', '2m')):
@@ -123,8 +127,8 @@ def metrics(manager: scripts.Manager, facts: dict) -> None:
     print(f'{sum(file.stat().st_size for file in files) >> 20} MiB on disk')
 
 
-def healing(manager: scripts.Manager, facts: dict) -> None:
-    host = Host(manager, facts, 'watched', WATCHED)
+def healing(manager: Client, cluster: Cluster) -> None:
+    host = Host(manager, cluster, 'watched', WATCHED)
     manager.call('PATCH', f'/node-instances/{host.instance}?force=true', {'version': 1, 'state': 'started'})
     for _ in range(SILENCE):
         time.sleep(1)
@@ -137,7 +141,7 @@ def healing(manager: scripts.Manager, facts: dict) -> None:
     print(f'from the last point to the start of heal: {time.perf_counter() - last:.2f} s, of which the policy asks for {SILENCE}')
 
 
-def logs(manager: scripts.Manager) -> None:
+def logs(manager: Client) -> None:
     manager.upload_files('talk', {'blueprint.yaml': HELLO, 'hello.sh': f'#!/bin/sh\nseq -f "request %.0f was served" {LINES // 20}\nctx logger error needle'})
     print(f'{LINES} log lines: {timed(lambda: [manager.install("talk", f"talk{number}") for number in range(20)]):.0f} s')
     recent = time.strftime('%FT%TZ', time.gmtime(time.time() - 2))
@@ -148,16 +152,16 @@ def logs(manager: scripts.Manager) -> None:
         print(f'{search:52}{total:8} found {latency(manager, page):6.0f} ms, at first {first:.0f}')
 
 
-def crowd(manager: scripts.Manager, facts: dict) -> None:
+def crowd(manager: Client, cluster: Cluster) -> None:
     """Three nodes with more series than have rollups, and many dashboards: that is to cause no election."""
     def term() -> float:
         query = '/metrics/api/v1/query?query=conclave_raft_term'
-        return max((float(series['value'][1]) for series in scripts.Manager(facts).call('GET', query)['data']['result']), default=0)
+        return max((float(series['value'][1]) for series in cluster.client().call('GET', query)['data']['result']), default=0)
 
     def refresh(_: int) -> None:
-        scripts.Manager(facts).send('GET', path(query))
+        cluster.client().send('GET', path(query))
 
-    host = Host(manager, facts, 'day', HOST)
+    host = Host(manager, cluster, 'day', HOST)
     while not (before := term()):
         time.sleep(1)
     host.publish('load', 10 * SERIES, DAY // 500, 500)
@@ -171,12 +175,13 @@ def crowd(manager: scripts.Manager, facts: dict) -> None:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory(dir=scripts.PLACE) as folder, scripts.cluster(sys.argv[1], folder) as facts:
-        metrics(scripts.Manager(facts), facts)
-        healing(scripts.Manager(facts), facts)
-        logs(scripts.Manager(facts))
-    with tempfile.TemporaryDirectory(dir=scripts.PLACE) as folder, scripts.cluster(sys.argv[1], folder, 3) as facts:
-        crowd(scripts.Manager(facts), facts)
+    options = cluster_parser(__doc__).parse_args()
+    with start_cluster(options.program, nodes=1) as cluster:
+        metrics(cluster.client(), cluster)
+        healing(cluster.client(), cluster)
+        logs(cluster.client())
+    with start_cluster(options.program, nodes=3) as cluster:
+        crowd(cluster.client(), cluster)
     print('the same day in a table', flush=True)
     subprocess.run(['pg_virtualenv', '-t', 'psql', '-qAt'], input=TABLE, text=True, check=True, cwd='/')
 

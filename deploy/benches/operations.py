@@ -1,4 +1,5 @@
 """Runs an empty function through Cloudify's dispatch: by the manager's fork server and by an interpreter each, in turns."""
+import argparse
 import json
 import os
 import pathlib
@@ -7,6 +8,9 @@ import subprocess
 import sys
 import tempfile
 import time
+
+from harness.arguments import parse_with_rounds
+from harness.results import quantile
 
 SERVER = pathlib.Path(__file__).parents[2] / 'crates/manager/operations/src/python/fork_server.py'
 
@@ -42,7 +46,7 @@ def environment(folder):
 
 
 def main():
-    rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 50
+    rounds = parse_with_rounds(argparse.ArgumentParser(description=__doc__), 50).rounds
     context = {'cloudify_context': {'type': 'operation', 'task_name': 'empty.run'}, 'args': [], 'kwargs': {}}
     with tempfile.TemporaryDirectory() as folder:
         pathlib.Path(folder, 'empty.py').write_text('def run(**_):\n    return 1\n')
@@ -63,7 +67,7 @@ def main():
     print(f'{rounds} empty operations each, one after the other, milliseconds')
     for name, taken in times.items():
         taken.sort()
-        print(f'{name:16} median {statistics.median(taken):6.1f}  fastest {taken[0]:6.1f}  95 % {taken[int(len(taken) * 0.95)]:6.1f}')
+        print(f'{name:16} median {statistics.median(taken):6.1f}  fastest {taken[0]:6.1f}  95 % {quantile(taken, 0.95):6.1f}')
 
 
 if __name__ == '__main__':

@@ -1,30 +1,24 @@
 """Compares the REST write pauses of several builds, each on three nodes without RabbitMQ and InfluxDB."""
 
-import argparse
 import collections
 import contextlib
 import itertools
-import os
 import pathlib
-import subprocess
 import sys
 import threading
 import time
 
 import releases
+from harness.arguments import comparison_parser
+from harness.cluster import Cluster, run_sql, start_cluster
+from harness.results import format_cell
 
 CONFIG = "testing: {database_only: true}\n"
 WAL_MIB_PER_CHECKPOINT = 128
 WARM_UP_SECONDS = 0.6
 
 
-def run_sql(postgres_directory: pathlib.Path, statement: str) -> None:
-    command = ["psql", "-Xq", "-h", str(postgres_directory / "run"), "-U", "conclave", "-c", statement, "postgres"]
-    environment = {**os.environ, "PGPASSFILE": str(postgres_directory / "passfile")}
-    subprocess.run(command, check=True, env=environment, stdout=subprocess.DEVNULL)
-
-
-def write_wal(cluster: releases.Cluster, mebibytes: int) -> None:
+def write_wal(cluster: Cluster, mebibytes: int) -> None:
     """Ages a cluster. The checkpoints make its servers recycle or remove their old segments."""
     directories = [pathlib.Path(node["data_dir"], "postgres") for node in cluster.facts["nodes"]]
     directories.sort(key=lambda directory: (directory / "data/standby.signal").exists())
@@ -36,7 +30,7 @@ def write_wal(cluster: releases.Cluster, mebibytes: int) -> None:
             run_sql(directory, "CHECKPOINT")
 
 
-def warm_up(cluster: releases.Cluster) -> None:
+def warm_up(cluster: Cluster) -> None:
     """Sends some requests to each node, so that no fault hits a manager that has never served one."""
     stop = threading.Event()
     nodes = range(len(cluster.facts["nodes"]))
@@ -49,7 +43,7 @@ def warm_up(cluster: releases.Cluster) -> None:
         writer.join()
 
 
-def measure(clusters: list[releases.Cluster], deadline: float) -> None:
+def measure(clusters: list[Cluster], deadline: float) -> None:
     """Runs each fault at least once. The builds alternate, because the speed of a virtual machine varies over time."""
     pauses: dict[tuple[str, str], list[float]] = collections.defaultdict(list)
     failures: collections.Counter[str] = collections.Counter()
@@ -66,14 +60,13 @@ def measure(clusters: list[releases.Cluster], deadline: float) -> None:
     print("| REST write pause (s) |", " | ".join(programs), "|")
     print("| --- |" + " --- |" * len(programs))
     for fault in releases.FAULTS:
-        cells = [releases.format_cell(pauses[fault, program]) for program in programs]
+        cells = [format_cell(pauses[fault, program]) for program in programs]
         print(f"| {fault} |", " | ".join(cells), "|")
     print("| Failed requests |", " | ".join(str(failures[program]) for program in programs), "|")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", nargs="+", metavar="PROGRAM")
+    parser = comparison_parser(__doc__)
     parser.add_argument("--seconds", type=int, default=180, help="the time after which no fault is repeated")
     parser.add_argument("--wal-mib", type=int, default=0, help="the WAL that each cluster writes first")
     options = parser.parse_args()
@@ -81,7 +74,7 @@ def main() -> None:
     with contextlib.ExitStack() as stack:
         clusters = []
         for index, program in enumerate(options.programs):
-            cluster = stack.enter_context(releases.start_cluster(program, index, CONFIG))
+            cluster = stack.enter_context(start_cluster(program, index, CONFIG))
             write_wal(cluster, options.wal_mib)
             warm_up(cluster)
             clusters.append(cluster)

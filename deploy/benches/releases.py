@@ -1,85 +1,40 @@
 """Compares several builds, each on a cluster of three nodes: releases.py PROGRAM..."""
 
-# The helper modules predate the type checker.
-# mypy: allow-untyped-calls
-
 import concurrent.futures
 import contextlib
 import http.client
 import itertools
 import json
-import os
-import pathlib
-import ssl
-import statistics
 import subprocess
-import sys
-import tempfile
 import threading
 import time
-import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
 
-import manager
-import scripts
+from harness.arguments import comparison_parser
+from harness.cluster import Cluster, start_cluster
+from harness.measurements import cpu_seconds
+from harness.results import format_cell, table_header, table_row
+from harness.workloads import (
+    DEPLOYMENTS,
+    HELLO,
+    LOG_LINES,
+    LOG_SCRIPT,
+    run_scripts_directly,
+    scripted_blueprint,
+)
 
 ROUNDS = 3
 SMALL_INSTALLS = 15
 SCRIPTS = 300
 IDLE_SECONDS = 10
 WRITE_INTERVAL = 0.05
-TENANT_MEMORY_MB = 4096
 FAULTS = ("switchover:standby", "kill:primary", "freeze:primary", "cut:primary")
 PYTHON_SCRIPT = 'from cloudify import ctx\nctx.logger.info("hello")\n'
 SHELL_SCRIPT = "#!/bin/sh\necho hello\n"
 
 Sample = dict[str, float]
 Figures = dict[str, list[float]]
-
-
-@dataclass
-class Cluster:
-    program: str
-    directory: pathlib.Path
-    # The output of `conclave local up --json`.
-    facts: dict[str, Any]
-
-    def client(self, node: int = 0) -> Any:
-        return scripts.Manager({**self.facts, "nodes": self.facts["nodes"][node:]})
-
-    def leader(self) -> Any:
-        context = ssl.create_default_context(cafile=self.facts["ca_cert"])
-        url = self.facts["nodes"][0]["status"] + "/v1/status/leader"
-        with urllib.request.urlopen(url, context=context, timeout=10) as response:
-            address = json.load(response).rpartition(":")[0]
-        return next(node for node in self.facts["nodes"] if node["address"] == address)
-
-
-@contextlib.contextmanager
-def start_cluster(program: str, index: int = 0, extra_config: str = "") -> Iterator[Cluster]:
-    with tempfile.TemporaryDirectory(dir=scripts.PLACE) as parent:
-        os.chmod(parent, 0o755)
-        directory = pathlib.Path(parent, "cluster")
-        address = f"127.0.0.{41 + 3 * index}"
-        up = [program, "local", "up", "--first-address", address, "--no-demo", "--json", "--dir", str(directory)]
-        # The limit is part of a cgroup's name. In a shared cgroup, one build's swap limit blocks the other's limit.
-        config = pathlib.Path(parent, "config.yaml")
-        config.write_text(f"operations: {{tenant_memory: {TENANT_MEMORY_MB + index}}}\n{extra_config}")
-        up += ["--config", str(config)]
-        try:
-            output = subprocess.run(up, check=True, stdout=subprocess.PIPE).stdout
-            yield Cluster(program, directory, json.loads(output.splitlines()[-1]))
-        finally:
-            subprocess.run([program, "local", "down", "--wipe", "--dir", str(directory)], check=True)
-
-
-def cpu_seconds(pid: int) -> float:
-    """Returns the CPU time of a process, including that of its threads that have exited."""
-    fields = pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    user_ticks, system_ticks = fields[11:13]
-    return (int(user_ticks) + int(system_ticks)) / os.sysconf("SC_CLK_TCK")
 
 
 def measure_idle(cluster: Cluster) -> Figures:
@@ -93,11 +48,11 @@ def measure_idle(cluster: Cluster) -> Figures:
 
 def upload_blueprints(cluster: Cluster) -> None:
     client = cluster.client()
-    python_blueprint = manager.HELLO.replace("hello.sh", "hello.py")
+    python_blueprint = HELLO.replace("hello.sh", "hello.py")
     client.upload_files("python", {"blueprint.yaml": python_blueprint, "hello.py": PYTHON_SCRIPT})
-    client.upload_files("shell", {"blueprint.yaml": manager.HELLO, "hello.sh": SHELL_SCRIPT})
-    client.upload_files("talk", {"blueprint.yaml": manager.HELLO, "hello.sh": manager.TALK})
-    client.upload("scripts", SCRIPTS)
+    client.upload_files("shell", {"blueprint.yaml": HELLO, "hello.sh": SHELL_SCRIPT})
+    client.upload_files("talk", {"blueprint.yaml": HELLO, "hello.sh": LOG_SCRIPT})
+    client.upload_files("scripts", scripted_blueprint(SCRIPTS))
 
 
 def measure_python(cluster: Cluster, round_number: int) -> Sample:
@@ -112,27 +67,24 @@ def measure_python(cluster: Cluster, round_number: int) -> Sample:
 
 
 def measure_scripts(cluster: Cluster, round_number: int) -> Sample:
-    script = cluster.directory.parent / "true.sh"
-    script.write_text(scripts.SCRIPT)
-    script.chmod(0o755)
-    direct = scripts.start_alone(script, SCRIPTS)
+    direct = run_scripts_directly(cluster.directory.parent, SCRIPTS)
     installed = cluster.client().install("scripts", f"scripts-{round_number}")
     return {f"{SCRIPTS} scripts (s)": installed, "their rate relative to running them directly": direct / installed}
 
 
 def measure_log_lines(cluster: Cluster, round_number: int) -> Sample:
-    return {"log lines per second": manager.LINES / cluster.client().install("talk", f"talk-{round_number}")}
+    return {"log lines per second": LOG_LINES / cluster.client().install("talk", f"talk-{round_number}")}
 
 
 def measure_concurrent(cluster: Cluster, round_number: int) -> Sample:
     def install(name: str) -> None:
         cluster.client().install("shell", name)
 
-    names = [f"many-{round_number}-{number}" for number in range(manager.DEPLOYMENTS)]
+    names = [f"many-{round_number}-{number}" for number in range(DEPLOYMENTS)]
     started = time.perf_counter()
     with concurrent.futures.ThreadPoolExecutor(len(names)) as pool:
         list(pool.map(install, names))
-    return {f"{manager.DEPLOYMENTS} concurrent deployments (s)": time.perf_counter() - started}
+    return {f"{DEPLOYMENTS} concurrent deployments (s)": time.perf_counter() - started}
 
 
 @dataclass
@@ -193,7 +145,7 @@ def measure_faults(cluster: Cluster) -> Figures:
 
 
 def measure_alone(program: str) -> Figures:
-    with start_cluster(program) as cluster:
+    with start_cluster(program, index=0) as cluster:
         return measure_idle(cluster) | measure_faults(cluster)
 
 
@@ -218,24 +170,15 @@ def measure_workloads(programs: list[str]) -> list[Figures]:
     return results
 
 
-def format_cell(values: list[float]) -> str:
-    def number(value: float) -> str:
-        return f"{value:,.0f}" if value >= 100 or isinstance(value, int) else f"{value:.2f}"
-
-    median = number(statistics.median(values))
-    return median if len(values) == 1 else f"{median} ({number(min(values))}–{number(max(values))})"
-
-
 def main() -> None:
-    programs = sys.argv[1:]
+    programs = comparison_parser(__doc__).parse_args().programs
     workloads = measure_workloads(programs)
     alone = [measure_alone(program) for program in programs]
     results = [first | second for first, second in zip(alone, workloads, strict=True)]
-    print("| |", " | ".join(programs), "|")
-    print("| --- |" + " --- |" * len(programs))
+    print(table_header("", *programs))
     for name in results[0]:
         cells = [format_cell(figures[name]) for figures in results]
-        print(f"| {name} |", " | ".join(cells), "|")
+        print(table_row(name, *cells))
 
 
 if __name__ == "__main__":

@@ -3,11 +3,11 @@ import io
 import pathlib
 import subprocess
 import sys
-import tempfile
 import time
 import zipfile
 
-import scripts
+from harness.arguments import cluster_parser
+from harness.cluster import start_cluster
 
 PACKAGE = 'cloudify-aws-plugin'
 PLUGIN = f'plugins: {{large: {{executor: central_deployment_agent, package_name: {PACKAGE}}}}}\n'
@@ -32,17 +32,20 @@ def pip_alone(wagon: pathlib.Path, folder: pathlib.Path) -> float:
 
 
 def main() -> None:
-    local, wagon = sys.argv[1], pathlib.Path(sys.argv[2])
+    parser = cluster_parser(__doc__)
+    parser.add_argument('wagon', type=pathlib.Path)
+    options = parser.parse_args()
+    wagon = options.wagon
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, 'w') as archive:
         archive.write(wagon, wagon.name)
         archive.writestr('plugin.yaml', PLUGIN)
-    with tempfile.TemporaryDirectory(dir=scripts.PLACE) as folder, scripts.cluster(local, folder) as facts:
-        manager = scripts.Manager(facts)
+    with start_cluster(options.program, nodes=1) as cluster:
+        manager = cluster.client()
         manager.call('POST', '/plugins', packed.getvalue())
         manager.upload_files('idle', {'blueprint.yaml': BLUEPRINT + PLUGIN})
         first, second = manager.install('idle', 'first'), manager.install('idle', 'second')
-        alone = pip_alone(wagon, pathlib.Path(folder, 'pip'))
+        alone = pip_alone(wagon, cluster.directory.parent / 'pip')
     print(f'a wagon of {wagon.stat().st_size / 1e6:.0f} MB: first use {first:.1f} s, second {second:.2f} s, pip alone {alone:.1f} s')
 
 

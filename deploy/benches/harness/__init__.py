@@ -1,0 +1,1 @@
+"""The code that the benchmarks share. It needs only the standard library."""
