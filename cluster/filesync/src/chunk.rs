@@ -110,7 +110,9 @@ fn split_with_list_limit(
     max_list_len: usize,
     mut emit: impl FnMut(Chunk) -> bool,
 ) -> Result<ChunkedContent, ChunkingError> {
-    let mut buffer = vec![0; 2 * CHUNK_BYTES_MIN];
+    // Most files are tiny, and clearing a large buffer would cost more than reading them.
+    let mut larger_sizes = [2 * CHUNK_BYTES_MIN, BUFFER_BYTES].into_iter();
+    let mut buffer = vec![0; 4096];
     let mut filled = 0;
     let mut at_eof = false;
     let mut size = 0u64;
@@ -125,9 +127,9 @@ fn split_with_list_limit(
                 Err(error) => return Err(error.into()),
             }
         }
-        if !at_eof && buffer.len() < BUFFER_BYTES {
+        if !at_eof && let Some(larger) = larger_sizes.next() {
             // The file is not small. A larger buffer avoids moving the remaining bytes after every chunk.
-            buffer.resize(BUFFER_BYTES, 0);
+            buffer.resize(larger, 0);
             continue;
         }
         let mut start = 0;

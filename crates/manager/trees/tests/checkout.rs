@@ -634,6 +634,25 @@ fn a_lost_directory_is_restored_instead_of_deleted() {
 }
 
 #[test]
+fn a_new_subtree_with_long_paths_and_hard_links_arrives_unchanged() {
+    let store = Memory::default();
+    let mut a = Copy::new(&store, "a");
+    let deep = format!("old/new/{}file", format!("{}/", "d".repeat(200)).repeat(7));
+    a.write(&deep, "deep");
+    a.write("old/new.txt", "sorted between a directory and its entries");
+    a.write("old/new/plain", "plain");
+    fs::hard_link(a.path(&deep), a.path("old/new/link")).unwrap();
+    a.push();
+    let mut b = Copy::new(&store, "b");
+    fs::create_dir(b.path("old")).unwrap();
+    b.pull();
+    assert_eq!(a.tree(), b.tree());
+    assert!(!b.copy.has_changes(None).unwrap());
+    b.write("old/new/link", "changed");
+    assert_eq!(b.read(&deep), "changed");
+}
+
+#[test]
 fn a_store_that_lost_its_history_does_not_delete_local_files() {
     let store = Memory::default();
     let mut copy = Copy::new(&store, "a");

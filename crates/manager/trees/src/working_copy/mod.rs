@@ -19,6 +19,7 @@ mod recovery;
 mod reject;
 mod scan;
 mod sparse;
+mod staging;
 #[cfg(test)]
 mod tests;
 mod walk;

@@ -1,25 +1,20 @@
 //! Applies the store's changes to a working copy.
 
 use std::collections::{BTreeMap, HashMap};
-use std::ffi::OsStr;
-use std::fs::{File, Permissions};
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{PermissionsExt, lchown, symlink};
-use std::path::{Path, PathBuf};
+use std::io::{self, ErrorKind};
+use std::path::Path;
 
-use conclave_cluster_state::files::{Entry, FileEntry, FilePath};
-use conclave_filesync::{FileSyncError, SYNC_EACH_MAX, times};
-use rustix::fs::{AtFlags, CWD};
+use conclave_cluster_state::files::FilePath;
+use conclave_filesync::FileSyncError;
 
 use super::baseline::Synced;
 use super::describe::{has_content, matching_item};
 use super::directory::{Directory, Stamp};
-use super::sparse::SparseFile;
+use super::staging::StagedEntry;
 use super::watch::Suspicion;
-use super::{WorkingCopy, links, plan};
+use super::{WorkingCopy, plan};
 use crate::edit::conflict_name;
-use crate::{Content, ContentReader, Entries, Item, ObjectReader};
+use crate::{Entries, Item, ObjectReader};
 
 /// The policy of a pull for a path that has changed both locally and in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +33,15 @@ enum TargetState {
     Equal(Stamp),
     /// The local version stays.
     Occupied,
+}
+
+/// The outcome of installing a staged entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Installation {
+    /// The entry was moved into the working copy, with all that was staged inside it.
+    Moved,
+    AlreadyPresent,
+    KeptLocal,
 }
 
 impl WorkingCopy {
@@ -63,11 +67,15 @@ impl WorkingCopy {
             }
         }
         let staging = self.options.state_dir.join("staging");
+        remove_tree(&staging).map_err(FileSyncError::system("remove", &staging))?;
         let mut parents = Vec::new();
         let applied = self
             .stage_all(&directory, &changes, objects, &staging)
-            .and_then(|()| self.open_parents(&directory, &changes, &mut parents))
-            .and_then(|()| self.apply_all(&directory, &changes, &staging, on_conflict));
+            .and_then(|staged| {
+                self.open_parents(&directory, &changes, &mut parents)?;
+                self.delete_all(&directory, &changes, on_conflict)?;
+                self.install_all(&directory, &staged, &staging, on_conflict)
+            });
         let closed = self.close_parents(&directory, &parents, on_conflict);
         let cleaned = remove_tree(&staging).map_err(FileSyncError::system("remove", &staging));
         let saved = self.save_baseline();
@@ -86,104 +94,55 @@ impl WorkingCopy {
         entries.eq(stored.iter().map(|(path, item)| (path, &item.entry)))
     }
 
-    /// Creates every new entry in the staging directory, durably and with its final owner.
-    fn stage_all(
-        &self,
-        directory: &Directory,
-        changes: &BTreeMap<FilePath, Option<Item>>,
-        objects: &dyn ObjectReader,
-        staging: &Path,
-    ) -> Result<(), FileSyncError> {
-        remove_tree(staging)
-            .and_then(|()| std::fs::create_dir_all(staging))
-            .map_err(FileSyncError::system("create", staging))?;
-        let StagingPlan { originals, hard_links } = StagingPlan::new(changes);
-        let files = || originals.iter().filter_map(|(_, _, item)| item.file());
-        conclave_filesync::check_directory_space(
-            staging,
-            originals.iter().map(|(_, _, item)| item.stored_bytes()).sum(),
-        )?;
-        let mut contents = ContentReader::new(objects, files().map(Content::of))?;
-        let sync_each = files().count() <= SYNC_EACH_MAX;
-        for &(index, path, item) in &originals {
-            let staged = staged_path(staging, index);
-            let size = item.file().map_or(0, |file| file.size);
-            let created = contents.next(size, |source| Ok(self.stage(source, item, &staged, sync_each)))?;
-            created.map_err(directory.error("create", path.as_bytes()))?;
-        }
-        for (original, link) in hard_links {
-            let linked = std::fs::hard_link(staged_path(staging, original), staged_path(staging, link));
-            linked.map_err(FileSyncError::system("create a hard link in", staging))?;
-        }
-        if sync_each {
-            Ok(())
-        } else {
-            directory.sync_file_system()
-        }
-    }
-
-    fn stage(&self, content: &mut dyn Read, item: &Item, staged: &Path, sync: bool) -> io::Result<()> {
-        let (user, group) = self.options.owner.unzip();
-        match &item.entry {
-            Entry::File(entry) => {
-                let file = File::create_new(staged)?;
-                SparseFile::new(&file, 0, entry.size, item.holes()).write_from(content)?;
-                // A tenant's setuid and setgid bits must never apply to this process's account.
-                lchown(staged, user, group)?;
-                let allowed_bits = if user.is_none() && rustix::process::geteuid().is_root() {
-                    0o1777
-                } else {
-                    0o7777
-                };
-                file.set_permissions(Permissions::from_mode(item.mode() & allowed_bits))?;
-                rustix::fs::futimens(&file, &times(entry.modified))?;
-                if sync {
-                    file.sync_all()?;
-                }
-            }
-            Entry::Symlink { target } => {
-                symlink(OsStr::from_bytes(&links::decode(target)), staged)?;
-                lchown(staged, user, group)?;
-                if let Some(modified) = item.modified() {
-                    rustix::fs::utimensat(CWD, staged, &times(modified), AtFlags::SYMLINK_NOFOLLOW)?;
-                }
-            }
-            Entry::Directory { .. } => {
-                std::fs::create_dir(staged)?;
-                lchown(staged, user, group)?;
-                std::fs::set_permissions(staged, Permissions::from_mode(item.mode() | 0o700))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Applies deletions, children first, and then the staged entries, parents first. Returns whether all were applied.
-    fn apply_all(
+    /// Applies the deletions, children first.
+    fn delete_all(
         &mut self,
         directory: &Directory,
         changes: &BTreeMap<FilePath, Option<Item>>,
-        staging: &Path,
         on_conflict: OnConflict,
-    ) -> Result<bool, FileSyncError> {
+    ) -> Result<(), FileSyncError> {
         for (path, _) in changes.iter().rev().filter(|(_, entry)| entry.is_none()) {
             self.delete(directory, path, on_conflict)
                 .map_err(directory.error("remove", path.as_bytes()))?;
         }
+        Ok(())
+    }
+
+    /// Installs the staged entries, parents first. Returns false if a local version was kept instead.
+    fn install_all(
+        &mut self,
+        directory: &Directory,
+        entries: &[StagedEntry<'_>],
+        staging: &Path,
+        on_conflict: OnConflict,
+    ) -> Result<bool, FileSyncError> {
         let mut hard_links = Vec::new();
-        let mut kept: Vec<&FilePath> = Vec::new();
-        for (index, (path, entry)) in changes.iter().enumerate() {
-            let Some(entry) = entry else { continue };
-            if kept.iter().any(|parent| path.is_within(parent)) {
-                continue;
+        let mut directories: HashMap<&FilePath, Installation> = HashMap::new();
+        let mut is_complete = true;
+        for entry in entries {
+            let StagedEntry { path, item, stamp, .. } = *entry;
+            let of_parent = path.parent().and_then(|parent| directories.get(&parent).copied());
+            let installation = match of_parent {
+                Some(Installation::KeptLocal) => Installation::KeptLocal,
+                Some(Installation::Moved) if entry.is_nested() => {
+                    let item = item.clone();
+                    self.baseline.paths.insert(path.clone(), Synced { item, stamp });
+                    Installation::Moved
+                }
+                _ => self
+                    .install(directory, path, item, &entry.location(staging), on_conflict)
+                    .map_err(directory.error("update", path.as_bytes()))?,
+            };
+            if item.is_directory() {
+                directories.insert(path, installation);
             }
-            let installed = self.install(directory, path, entry, &staged_path(staging, index), on_conflict);
-            if !installed.map_err(directory.error("update", path.as_bytes()))? {
-                kept.push(path);
-            } else if entry.link_id().is_some() {
+            if installation == Installation::KeptLocal {
+                is_complete = false;
+            } else if item.link_id().is_some() {
                 hard_links.push(path);
             }
         }
-        // Moving one name of a file has changed the `ctime` of its other names.
+        // Adding or moving one name of a file has changed the `ctime` of its other names.
         for path in hard_links {
             let current = directory
                 .stamp(path)
@@ -192,7 +151,7 @@ impl WorkingCopy {
                 *stamp = current.filter(|current| stamp.is_some_and(|moved| current.is_renamed_from(&moved)));
             }
         }
-        Ok(kept.is_empty())
+        Ok(is_complete)
     }
 
     /// Removes a path that the store has deleted. Anything that stays counts as new, and the next commit includes it.
@@ -211,7 +170,7 @@ impl WorkingCopy {
         Ok(())
     }
 
-    /// Moves a staged entry to its path. Returns `false` if the local version was kept instead.
+    /// Moves a staged entry to its path, unless the local version stays.
     fn install(
         &mut self,
         directory: &Directory,
@@ -219,10 +178,14 @@ impl WorkingCopy {
         item: &Item,
         staged: &Path,
         on_conflict: OnConflict,
-    ) -> io::Result<bool> {
+    ) -> io::Result<Installation> {
+        let mut installation = Installation::Moved;
         let stamp = match self.prepare_target(directory, path, item, on_conflict)? {
-            TargetState::Occupied => return Ok(false),
-            TargetState::Equal(stamp) => Some(stamp),
+            TargetState::Occupied => return Ok(Installation::KeptLocal),
+            TargetState::Equal(stamp) => {
+                installation = Installation::AlreadyPresent;
+                Some(stamp)
+            }
             TargetState::Free if item.is_directory() => {
                 directory.move_in(staged, path)?;
                 Some(Stamp::of_stored_directory(item))
@@ -236,7 +199,7 @@ impl WorkingCopy {
         };
         let item = item.clone();
         self.baseline.paths.insert(path.clone(), Synced { item, stamp });
-        Ok(true)
+        Ok(installation)
     }
 
     fn prepare_target(
@@ -302,38 +265,6 @@ impl WorkingCopy {
         ));
         Ok(TargetState::Free)
     }
-}
-
-/// The entries to create in the staging directory. Each is named by its index among the changes.
-#[derive(Default)]
-struct StagingPlan<'a> {
-    originals: Vec<(usize, &'a FilePath, &'a Item)>,
-    /// Pairs of an original and another name for it.
-    hard_links: Vec<(usize, usize)>,
-}
-
-impl<'a> StagingPlan<'a> {
-    fn new(changes: &'a BTreeMap<FilePath, Option<Item>>) -> Self {
-        let mut plan = Self::default();
-        let mut first_names = HashMap::new();
-        for (index, (path, item)) in changes.iter().enumerate() {
-            let Some(item) = item else { continue };
-            // After a conflict, files with the same link ID can differ.
-            let identify = |(id, file): (u64, &FileEntry)| (id, file.content, file.modified, item.mode());
-            let identity = item.link_id().zip(item.file()).map(identify);
-            let original = identity.map_or(index, |identity| *first_names.entry(identity).or_insert(index));
-            if original == index {
-                plan.originals.push((index, path, item));
-            } else {
-                plan.hard_links.push((original, index));
-            }
-        }
-        plan
-    }
-}
-
-fn staged_path(staging: &Path, index: usize) -> PathBuf {
-    staging.join(index.to_string())
 }
 
 fn remove_tree(path: &Path) -> io::Result<()> {
