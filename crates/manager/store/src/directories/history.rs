@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::objects::read_batch;
 use crate::authority::Bookkeeping;
 use crate::{Store, StoreError};
 
@@ -52,7 +53,7 @@ impl Store {
     /// Returns the total size of these objects in each pack, and under `None` the size of those in the database.
     pub async fn objects_sizes(&self, hashes: &[&[u8]]) -> Result<Vec<(Option<String>, i64)>, StoreError> {
         let sql = "SELECT pack, sum(length) FROM directories.objects WHERE hash = ANY($1) GROUP BY pack";
-        let rows = self.client().await?.read(sql, &[&hashes]).await?;
+        let rows = read_batch(&self.client().await?, sql, &[&hashes], hashes.len()).await?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 

@@ -5,8 +5,10 @@ use std::collections::HashMap;
 use conclave_attempts::oldest_valid_epoch;
 use serde_json::Value;
 use tokio_postgres::Row;
+use tokio_postgres::types::ToSql;
 
 use crate::authority::Bookkeeping;
+use crate::connection::Connection;
 use crate::{RecoveredStore, Store, StoreError};
 
 /// An object with either its content or its place in a pack.
@@ -33,6 +35,24 @@ pub struct ObjectLocation {
 const SELECT_OBJECTS: &str = "SELECT * FROM directories.objects WHERE hash = ANY($1)";
 const SELECT_LOCATIONS: &str = "SELECT hash, pack, start, length, xmin::text::bigint AS row_version
     FROM directories.objects WHERE hash = ANY($1)";
+
+/// Runs a query for a number of hashes. A large batch gets its own plan, because a cached plan from the time when the
+/// table was small compares every row with every hash.
+pub(super) async fn read_batch<Access>(
+    client: &Connection<Access>,
+    sql: &str,
+    parameters: &[&(dyn ToSql + Sync)],
+    hash_count: usize,
+) -> Result<Vec<Row>, StoreError> {
+    const MAX_HASHES_FOR_CACHED_PLAN: usize = 100;
+    if hash_count <= MAX_HASHES_FOR_CACHED_PLAN {
+        return client.read(sql, parameters).await;
+    }
+    client
+        .query_uncached(sql, parameters)
+        .await
+        .map_err(StoreError::from_read)
+}
 
 fn location(row: &Row) -> ObjectLocation {
     from_row! { row => ObjectLocation, hash, pack, start, length, row_version }
@@ -72,13 +92,13 @@ impl Store {
 
     /// Returns those of the objects that exist, ordered by their place.
     pub async fn objects_get(&self, hashes: &[&[u8]]) -> Result<Vec<StoredObject>, StoreError> {
-        let rows = self.client().await?.read(SELECT_OBJECTS, &[&hashes]).await?;
+        let rows = read_batch(&self.client().await?, SELECT_OBJECTS, &[&hashes], hashes.len()).await?;
         Ok(sorted_objects(&rows))
     }
 
     /// Returns the locations of those of the objects that exist.
     pub async fn objects_locate(&self, hashes: &[&[u8]]) -> Result<Vec<ObjectLocation>, StoreError> {
-        let rows = self.client().await?.read(SELECT_LOCATIONS, &[&hashes]).await?;
+        let rows = read_batch(&self.client().await?, SELECT_LOCATIONS, &[&hashes], hashes.len()).await?;
         Ok(rows.iter().map(location).collect())
     }
 
@@ -90,7 +110,7 @@ impl Store {
             SELECT hash FROM directories.objects WHERE hash = ANY($1) AND epoch < $2 ORDER BY hash FOR UPDATE)";
         client.write(touch, &[&hashes, &epoch]).await?;
         let select = format!("{SELECT_LOCATIONS} AND epoch >= $2");
-        let rows = client.read(&select, &[&hashes, &epoch]).await?;
+        let rows = read_batch(&client, &select, &[&hashes, &epoch], hashes.len()).await?;
         Ok(rows.iter().map(location).collect())
     }
 
