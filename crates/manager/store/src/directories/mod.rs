@@ -2,12 +2,14 @@
 //!
 //! Transactions lock rows in this order: remote task, lease, head, state.
 
+mod activity;
 mod heads;
 mod history;
 mod leases;
 mod objects;
 mod owners;
 
+pub use activity::{DirectoryActivity, DirectoryCounters};
 pub use heads::{DirectoryCommit, DirectoryHead, DirectoryMirror};
 pub use history::{HistoryConditions, ReplacedVersion};
 pub(crate) use leases::IS_HOLDING_CLAIM;

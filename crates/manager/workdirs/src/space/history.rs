@@ -7,11 +7,11 @@ use conclave_filesync::{FileSyncError, RetainedVersion, TenantSpace};
 
 use super::Budget;
 use super::measurement::{Measurement, PACK_COPIES};
-use super::policy::{history_cap, history_limit};
+use super::policy::{MIN_RELEASE_BYTES, history_cap, history_limit};
 use crate::storage::{DeploymentUsage, RESOURCES_AREA};
 use crate::{AREA, Result};
 
-/// The retention period of a resource file's previous version. The hourly collection applies it to directories.
+/// The retention period of a resource file's previous version. The garbage collection applies it to directories.
 const MAX_AGE_SECONDS: i64 = 30 * 24 * 3600;
 /// The top-level directories whose subdirectories are named after tenants.
 const TENANT_AREAS: [&str; 5] = [
@@ -73,6 +73,17 @@ impl Measurement {
             });
         }
         histories
+    }
+
+    /// Returns whether a tenant exceeds its limit, and has a history that is large enough to be shortened.
+    pub(super) fn has_excess_history(&self, tenant_limit: Option<u64>) -> bool {
+        let mut exceeding = self.tenants(tenant_limit);
+        exceeding.retain(|tenant| tenant.history_bytes > tenant.history_limit_bytes);
+        let mut large = self
+            .histories()
+            .into_iter()
+            .filter(|history| history.bytes > MIN_RELEASE_BYTES);
+        large.any(|history| exceeding.iter().any(|tenant| tenant.tenant == history.tenant))
     }
 
     pub(super) fn tenants(&self, tenant_limit: Option<u64>) -> Vec<TenantSpace> {

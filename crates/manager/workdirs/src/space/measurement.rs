@@ -32,9 +32,14 @@ pub(super) struct Measurement {
 impl Budget {
     /// Measures the node, and publishes the result for the status. It also works without the database, and blocks.
     pub(super) fn measure(&self) -> Result<Measurement> {
+        self.measure_with(self.measure_stored())
+    }
+
+    /// Works like [`Self::measure`], with a given measurement of the stored directories.
+    pub(super) fn measure_with(&self, stored: Result<StoredUsage>) -> Result<Measurement> {
         let shared = &self.workdirs.shared;
         let data_dir = &shared.node.data_dir;
-        let (stored, database_error) = match self.storage.measure() {
+        let (stored, database_error) = match stored {
             Ok(stored) => (stored, None),
             Err(error) => (StoredUsage::default(), Some(error)),
         };

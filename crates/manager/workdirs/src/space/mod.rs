@@ -3,6 +3,7 @@
 //! When space is short, the node releases unused contents, then idle local copies, and then previous versions, until
 //! enough is free. It never releases quarantined or kept data.
 
+mod cached_usage;
 mod disk;
 mod evidence;
 mod history;
@@ -19,6 +20,7 @@ use conclave_status::details::SpaceUse;
 
 use crate::storage::Storage;
 use crate::{Result, Workdirs};
+use cached_usage::CachedUsage;
 use disk::Disk;
 use measurement::Measurement;
 use policy::MIN_RELEASE_BYTES;
@@ -38,6 +40,7 @@ pub(crate) struct Budget {
     storage: Storage,
     /// The job and the operator's command take turns.
     turn: Arc<tokio::sync::Mutex<()>>,
+    cached_usage: Arc<parking_lot::Mutex<Option<CachedUsage>>>,
 }
 
 /// The extent of a release.
@@ -99,6 +102,7 @@ impl Budget {
             workdirs: workdirs.clone(),
             storage: workdirs.storage.until_shutdown(tasks),
             turn: Arc::default(),
+            cached_usage: Arc::default(),
         }
     }
 
@@ -116,6 +120,12 @@ impl Budget {
     /// write asks for. Returns the duration of a measurement.
     pub(crate) fn maintain(&self, needed: u64) -> Result<Duration> {
         let started = Instant::now();
+        // The cache needs the database, which a full disk may have stopped.
+        let disk = Disk::of(&self.workdirs.shared.node.data_dir)?;
+        let is_ample = needed == 0 && disk.free >= policy::target_free_bytes(disk.total);
+        if is_ample && self.maintain_with_cached_usage()? {
+            return Ok(started.elapsed());
+        }
         let mut measurement = self.measure()?;
         let duration = started.elapsed();
         let mut errors = Vec::new();

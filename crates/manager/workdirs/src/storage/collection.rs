@@ -17,6 +17,7 @@ use futures::FutureExt;
 use super::objects::{pack_epoch, pack_path};
 use super::{Storage, decode_tree};
 use crate::Result;
+use crate::pacing::is_pass_due;
 
 fn as_hash(key: &[u8]) -> Option<ContentHash> {
     key.try_into().ok().map(ContentHash)
@@ -39,6 +40,7 @@ pub(super) enum CollectionStep {
 impl Storage {
     /// Runs a collection if one is due in the cluster, or else the `remaining` steps of one that has failed.
     pub(super) fn collect_garbage(&self, remaining: &mut Option<CollectionStep>) -> Result<()> {
+        let has_failed = remaining.is_some();
         let started = self.query(|| self.store.collection_start())?;
         let epoch = match started {
             Some(epoch) => {
@@ -46,9 +48,14 @@ impl Storage {
                 epoch
             }
             // The epoch is read again, because a restore of the database may have lowered it.
-            None if remaining.is_some() => self.query(|| self.store.objects_epoch())?,
+            None if has_failed => self.query(|| self.store.objects_epoch())?,
             None => return Ok(()),
         };
+        let activity = self.query(|| self.store.directory_activity())?;
+        if !has_failed && !is_pass_due(&activity, activity.at_last_collection) {
+            *remaining = None;
+            return Ok(());
+        }
         let oldest_valid = oldest_valid_epoch(epoch);
         // A pack is deleted one collection after it became unused. Its readers have finished by then, and a backup
         // never pairs an index that refers to it with a manifest that lacks it. A retry therefore does not repeat the
@@ -66,12 +73,13 @@ impl Storage {
         let reachable = self.mark()?;
         postpone_if_retry()?;
         let objects = self.sweep(&reachable, oldest_valid)?;
+        self.query(|| self.store.collection_finish(activity.current))?;
         *remaining = None;
         tracing::info!(epoch, objects, packs, "deleted the unused objects of directories");
         Ok(())
     }
 
-    /// Frees at once what the hourly collections free within three hours. An epoch ends when its writers have finished,
+    /// Frees at once what the next three regular collections would free. An epoch ends when its writers have finished,
     /// and a writer that takes longer stores its objects again.
     pub(crate) fn collect_now(&self) -> Result<()> {
         let first = self.query(|| self.store.objects_epoch())?;

@@ -13,7 +13,7 @@ use crate::Result;
 const HASHES_PER_QUERY: usize = 10_000;
 
 /// The stored contents of all deployments. An object that several of them have counts for the oldest.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct StoredUsage {
     pub(crate) deployments: Vec<DeploymentUsage>,
     /// The bytes in packs that no version needs.
@@ -23,6 +23,29 @@ pub(crate) struct StoredUsage {
     current_objects: HashSet<ContentHash>,
 }
 
+impl StoredUsage {
+    /// Returns a small copy without objects and versions, from which no history can be shortened.
+    pub(crate) fn sizes_only(&self) -> Self {
+        let has_contents = |usage: &&DeploymentUsage| usage.current.total + usage.history.total > 0;
+        let without_versions = |usage: &DeploymentUsage| DeploymentUsage {
+            key: usage.key.clone(),
+            versions: Vec::new(),
+            ..*usage
+        };
+        Self {
+            deployments: self
+                .deployments
+                .iter()
+                .filter(has_contents)
+                .map(without_versions)
+                .collect(),
+            current_objects: HashSet::new(),
+            ..*self
+        }
+    }
+}
+
+#[derive(Clone)]
 pub(crate) struct DeploymentUsage {
     pub(crate) key: DeploymentKey,
     pub(crate) current: ObjectSizes,

@@ -163,3 +163,39 @@ async fn the_next_operation_names_the_node_that_has_the_files_of_a_cancelled_com
     assert!(deployment.begin(None).await.unwrap().1.is_empty());
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_cluster_reads_all_directories_only_after_many_changes() {
+    let node = Node::start().await;
+    let grow = "INSERT INTO directories.heads SELECT n, 'default_tenant', n FROM generate_series(2, 1000) n;
+        ANALYZE directories.heads";
+    node.execute(grow).await;
+    let session = node.begin().await;
+    node.write_file(b"needed");
+    session.commit(Purpose::Final).await.unwrap();
+    let budget = Budget::new(&node.workdirs, &node.tasks);
+    let maintain = || {
+        let budget = budget.clone();
+        run_blocking(move || budget.maintain(0))
+    };
+    let collect = async || {
+        node.execute("UPDATE directories.state SET collected_at = '2000-01-01'")
+            .await;
+        node.tasks.run_job_now(COLLECTION).await;
+    };
+    maintain().await.unwrap();
+
+    // A pass over all directories fails at this root.
+    node.execute("UPDATE directories.heads SET tree = '1' WHERE deployment = 2")
+        .await;
+    collect().await;
+    maintain().await.unwrap();
+    assert_eq!(node.failures(COLLECTION), 0);
+
+    node.execute("DELETE FROM directories.heads WHERE deployment > 890")
+        .await;
+    maintain().await.unwrap_err();
+    collect().await;
+    wait_until_async("a pass of the collection", || node.failures(COLLECTION) > 0).await;
+    node.stop().await;
+}
