@@ -7,6 +7,7 @@ use std::time::Duration;
 use conclave_messaging::{AgentAccount, BrokerState, MessagingError};
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
+use conclave_store::HostCache;
 
 use crate::{AgentManager, AgentManagerError};
 
@@ -20,6 +21,7 @@ const BATCH_SIZE: usize = 100;
 
 struct AccountSync {
     manager: Arc<AgentManager>,
+    stored: HostCache<[String; 3]>,
     /// The broker process that has the accounts in `synced`.
     pid: Option<i32>,
     synced: Option<HashSet<AgentAccount>>,
@@ -32,7 +34,12 @@ impl Work for AccountSync {
             self.pid = pid;
             self.synced = None;
         }
-        self.manager.sync_accounts(&mut self.synced).await?;
+        self.manager
+            .options
+            .store
+            .agent_accounts_refresh(&mut self.stored)
+            .await?;
+        self.manager.sync_accounts(&self.stored, &mut self.synced).await?;
         Ok(Round::Done)
     }
 
@@ -58,6 +65,7 @@ impl AgentManager {
             .quiet();
         let sync = AccountSync {
             manager: Arc::clone(self),
+            stored: HostCache::default(),
             pid: None,
             synced: None,
         };
@@ -65,11 +73,16 @@ impl AgentManager {
     }
 
     /// Runs one synchronization. `synced` holds the accounts that the broker has, if they are known.
-    async fn sync_accounts(&self, synced: &mut Option<HashSet<AgentAccount>>) -> Result<(), AgentManagerError> {
+    async fn sync_accounts(
+        &self,
+        stored: &HostCache<[String; 3]>,
+        synced: &mut Option<HashSet<AgentAccount>>,
+    ) -> Result<(), AgentManagerError> {
         let broker = &self.options.broker;
         let failed = |error: MessagingError| AgentManagerError::Failed(error.to_string());
-        let rows = self.options.store.agent_accounts().await?.into_iter();
-        let desired: HashSet<_> = rows
+        let desired: HashSet<_> = stored
+            .items()
+            .cloned()
             .map(|[queue, password_hash, deployment]| AgentAccount {
                 queue,
                 password_hash,

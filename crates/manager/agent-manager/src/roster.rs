@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, durable};
-use conclave_store::AgentEndpoints;
+use conclave_store::{AgentEndpoints, HostCache};
 use serde::{Deserialize, Serialize};
 
 use crate::AgentManager;
@@ -37,13 +37,16 @@ impl AgentRoster {
 
 struct RosterWriter {
     manager: Arc<AgentManager>,
+    stored: HostCache<AgentEndpoints>,
     written: Option<AgentRoster>,
 }
 
 impl Work for RosterWriter {
     async fn round(&mut self) -> RoundResult {
         let options = &self.manager.options;
-        let agents = options.store.agent_endpoints().await?;
+        options.store.agent_endpoints_refresh(&mut self.stored).await?;
+        let mut agents: Vec<AgentEndpoints> = self.stored.items().cloned().collect();
+        agents.sort_by_cached_key(|agent| (agent.tenant.clone(), agent.deployment.clone(), agent.name.clone()));
         let brokers = options.brokers.borrow().clone();
         let nodes = brokers.into_iter().map(|broker| (broker.name, broker.host)).collect();
         let roster = AgentRoster { nodes, agents };
@@ -71,6 +74,7 @@ impl AgentManager {
             .quiet();
         let writer = RosterWriter {
             manager: Arc::clone(self),
+            stored: HostCache::default(),
             written: None,
         };
         tasks.spawn_job(job, writer);

@@ -13,6 +13,7 @@ use conclave_store::{HealRecordChange, HealRound, PolicyConditions, StoreError, 
 
 use crate::Metrics;
 use crate::handle::lock;
+use crate::heal_cache::{HealCache, HealFacts};
 use crate::heal_inputs::{HealInputs, Subject};
 use crate::watch::POLL_INTERVAL;
 
@@ -25,6 +26,7 @@ struct AutoHeal {
     metrics: Arc<Metrics>,
     /// A cluster without records and without `host_failure` policies needs no queries.
     may_have_records: bool,
+    cache: HealCache,
 }
 
 impl Work for AutoHeal {
@@ -39,11 +41,10 @@ impl Work for AutoHeal {
         self.may_have_records = round.has_records || !deployments.is_empty();
         let is_taken = round.previous_manager != *manager && round.elapsed.abs() < TAKEOVER_AFTER;
         if is_taken || !self.may_have_records {
+            self.cache = HealCache::default();
             return Ok(Round::Done);
         }
-        // The records come first, so that the instances reflect every heal that they show as ended.
-        let records = store.heal_records().await?;
-        let instances = store.heal_instances(&deployments).await?;
+        let HealFacts { records, instances } = self.cache.refresh(store, &deployments).await?;
         let metrics = Arc::clone(&self.metrics);
         let clock = round.clock;
         let decide = move || {
@@ -58,7 +59,10 @@ impl Work for AutoHeal {
         for heal in heals {
             let watch = &inputs.hosts[heal.host].watches[heal.watch];
             let subject = &inputs.subjects[heal.host][heal.watch];
-            self.metrics.heal(&mut round, watch, subject).await?;
+            // A heal never starts from cached facts. Its record is now waiting, so the next round reads them.
+            if self.cache.is_fresh(subject.key.deployment) {
+                self.metrics.heal(&mut round, watch, subject).await?;
+            }
         }
         for (subject, text) in new_problems(&inputs) {
             self.metrics.report_failure(&subject.deployment, text).await;
@@ -94,6 +98,7 @@ impl Metrics {
         let work = AutoHeal {
             metrics: Arc::clone(self),
             may_have_records: true,
+            cache: HealCache::default(),
         };
         tasks.spawn_job(job, work);
     }

@@ -9,6 +9,7 @@
 mod auto_heal;
 mod firing;
 mod handle;
+mod heal_cache;
 mod heal_inputs;
 mod history_copy;
 mod history_protocol;
@@ -24,6 +25,7 @@ mod rollup_sync;
 mod rows;
 mod samples;
 mod scrape;
+mod series_index;
 mod server;
 mod watch;
 mod write_buffer;

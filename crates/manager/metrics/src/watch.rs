@@ -12,8 +12,8 @@ use std::time::Duration;
 use conclave_executor::Ring;
 use conclave_policies::{ContactLog, Engine, Firing, Point, Policy};
 use conclave_runtime::Tasks;
-use conclave_runtime::job::{self, Job};
-use conclave_store::{PolicyDeployment, StoreError, WorkKind};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_store::{HostCache, PolicyDeployment, StoreError, WorkKind};
 
 use crate::Metrics;
 use crate::handle::lock;
@@ -42,6 +42,7 @@ pub(crate) struct DeploymentWatch {
     pub(crate) contacts: ContactLog,
     /// The engine has no instances unless the deployment is assigned to this manager.
     engine: Engine,
+    has_current_instances: bool,
 }
 
 pub(crate) struct PolicyFiring {
@@ -99,8 +100,23 @@ impl Watches {
             watch.contacts.prune(self.now);
             if !assigned.contains(row) {
                 watch.engine.reset();
+                watch.has_current_instances = false;
             }
         }
+    }
+
+    fn invalidate_instances(&mut self, rows: &[i64]) {
+        for row in rows {
+            if let Some(watch) = self.deployments.get_mut(row) {
+                watch.has_current_instances = false;
+            }
+        }
+    }
+
+    fn needs_instances(&self, row: i64) -> bool {
+        self.deployments
+            .get(&row)
+            .is_some_and(|watch| !watch.has_current_instances)
     }
 
     fn insert(&mut self, deployment: PolicyDeployment, policies: Vec<Policy>) {
@@ -109,9 +125,31 @@ impl Watches {
             loaded_at: self.now,
             contacts: ContactLog::new(&policies),
             engine: Engine::new(policies),
+            has_current_instances: false,
         };
         self.deployments.insert(watch.deployment.row_id, watch);
         self.loaded += 1;
+    }
+}
+
+struct PolicyLoader {
+    metrics: Arc<Metrics>,
+    /// The row ID and the configuration hash of each deployment with policies.
+    listed: HostCache<(i64, i64)>,
+}
+
+impl Work for PolicyLoader {
+    async fn round(&mut self) -> RoundResult {
+        let store = &self.metrics.options.store;
+        if store.may_have_work(WorkKind::Policies).await {
+            let changed = store.policy_deployments_refresh(&mut self.listed).await?;
+            lock(&self.metrics.watches).invalidate_instances(&changed);
+        } else {
+            self.listed = HostCache::default();
+        }
+        let all = self.listed.items().copied().collect();
+        self.metrics.refresh_watches(all).await?;
+        Ok(Round::Done)
     }
 }
 
@@ -121,17 +159,16 @@ impl Metrics {
             .every(POLL_INTERVAL)
             .needs(&self.options.ready)
             .quiet();
-        tasks.spawn_job(job, job::from_fn(Arc::clone(self), Self::refresh_watches));
+        let loader = PolicyLoader {
+            metrics: Arc::clone(self),
+            listed: HostCache::default(),
+        };
+        tasks.spawn_job(job, loader);
     }
 
-    async fn refresh_watches(self: Arc<Self>) -> Result<(), StoreError> {
+    async fn refresh_watches(&self, all: Vec<(i64, i64)>) -> Result<(), StoreError> {
         let store = &self.options.store;
         let me = &self.options.identity.name;
-        let all = if store.may_have_work(WorkKind::Policies).await {
-            store.policy_deployments_list().await?
-        } else {
-            Vec::new()
-        };
         let live = self.options.live.borrow().clone();
         // During an election every manager keeps its current deployments.
         if live.is_empty() {
@@ -154,6 +191,7 @@ impl Metrics {
             }
         }
         self.watched.store(assigned.len() as u64, Relaxed);
+        assigned.retain(|row| lock(&self.watches).needs_instances(*row));
         for rows in Vec::from_iter(assigned).chunks(100) {
             for (row, instances) in store.policy_deployment_instances(rows).await? {
                 let instances =
@@ -161,6 +199,7 @@ impl Metrics {
                 let watches = &mut *lock(&self.watches);
                 if let Some(watch) = watches.deployments.get_mut(&row) {
                     watch.engine.set_instances(instances);
+                    watch.has_current_instances = true;
                 }
             }
         }

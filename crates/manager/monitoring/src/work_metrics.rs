@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use conclave_model::{ExecutionStatus, HealthStatus, PolicyState};
 use conclave_runtime::Tasks;
-use conclave_runtime::job::{self, Job};
-use conclave_store::{ExecutionResults, Store, StoreError, WorkStatistics};
+use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_store::{ExecutionResults, HostCache, HostCounts, Store, WorkStatistics};
 use conclave_telemetry::metrics::{Samples, register_sampler};
 use prometheus::Registry;
 use tokio::sync::watch;
@@ -37,13 +37,22 @@ pub(crate) fn register(registry: &Registry) -> prometheus::Result<Latest> {
 
 pub(crate) fn start(store: Store, latest: Latest, schema: &watch::Receiver<bool>, tasks: &Tasks) {
     let job = Job::new("work metrics").every(REFRESH_INTERVAL).needs(schema).quiet();
-    tasks.spawn_job(job, job::from_fn(store, move |store| refresh(store, latest.clone())));
+    let hosts = HostCache::default();
+    tasks.spawn_job(job, StatisticsReader { store, latest, hosts });
 }
 
-async fn refresh(store: Store, latest: Latest) -> Result<(), StoreError> {
-    let statistics = store.work_statistics().await?;
-    latest.send_replace(Some((Instant::now(), statistics)));
-    Ok(())
+struct StatisticsReader {
+    store: Store,
+    latest: Latest,
+    hosts: HostCache<HostCounts>,
+}
+
+impl Work for StatisticsReader {
+    async fn round(&mut self) -> RoundResult {
+        let statistics = self.store.work_statistics(&mut self.hosts).await?;
+        self.latest.send_replace(Some((Instant::now(), statistics)));
+        Ok(Round::Done)
+    }
 }
 
 fn sample_results(samples: &mut Samples, results: &[ExecutionResults]) {

@@ -8,7 +8,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Json;
 
 use crate::authority::Bookkeeping;
-use crate::{Authority, ObjectAuthority, Store, StoreError, WritableResource};
+use crate::{Authority, HostCache, ObjectAuthority, Store, StoreError, WritableResource};
 
 /// A row of the `agents` table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -74,6 +74,14 @@ const SELECT: &str =
     FROM agents JOIN (SELECT queue, timeout, is_alive, has_api, has_contact, duplicate_host AS duplicate
         FROM agent_liveness) liveness USING (queue)
     WHERE state <> 'deleted'";
+
+const ACCOUNTS_SQL: &str = "SELECT a.queue, a.password_hash, d.id FROM agents a
+    JOIN node_instances i ON i.tenant_name = a.tenant_name AND i.id = a.node_instance_id
+    JOIN deployments d ON d.row_id = i.deployment_row_id WHERE a.state <> 'deleted'";
+
+fn account_from_row(row: &Row) -> [String; 3] {
+    [row.get(0), row.get(1), row.get(2)]
+}
 
 fn agent_from_row(row: &Row) -> AgentRow {
     let since_last_seen: Option<f64> = row.get("since_last_seen");
@@ -210,10 +218,15 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be read.
     pub async fn agent_accounts(&self) -> Result<Vec<[String; 3]>, StoreError> {
-        let sql = "SELECT a.queue, a.password_hash, d.id FROM agents a
-            JOIN node_instances i ON i.tenant_name = a.tenant_name AND i.id = a.node_instance_id
-            JOIN deployments d ON d.row_id = i.deployment_row_id WHERE a.state <> 'deleted'";
-        let rows = self.client().await?.read(sql, &[]).await?;
-        Ok(rows.iter().map(|row| [row.get(0), row.get(1), row.get(2)]).collect())
+        let rows = self.client().await?.read(ACCOUNTS_SQL, &[]).await?;
+        Ok(rows.iter().map(account_from_row).collect())
+    }
+
+    /// Updates a cache of [`Self::agent_accounts`].
+    pub async fn agent_accounts_refresh(&self, cache: &mut HostCache<[String; 3]>) -> Result<(), StoreError> {
+        let sql = format!("{ACCOUNTS_SQL} AND d.row_id = changed.row_id");
+        self.refresh_host_cache(cache, &sql, |row| Ok(account_from_row(row)))
+            .await
+            .map(drop)
     }
 }

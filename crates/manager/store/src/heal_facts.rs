@@ -26,8 +26,8 @@ const INSTANCES_SQL: &str = concat!(
                 AND o.state <> 'pending' AND o.parameters ->> 'operation' LIKE '%stop'
                 AND o.parameters ->> 'instance' <> o.parameters #>> '{placement,host}'
             GROUP BY 1, o.parameters ->> 'instance' HAVING bool_and(o.state <> 'succeeded')) stops),
-    chosen AS (SELECT tenant_name, id FROM node_instances WHERE deployment_row_id = ANY ($1)
-        UNION SELECT tenant_name, node_instance_id FROM agents WHERE state <> 'deleted')
+    chosen AS (SELECT i.*, c.deployment IN (SELECT unnest($1)) AS is_watched FROM unnest($2::bigint[]) c (deployment),
+        LATERAL (SELECT * FROM node_instances WHERE deployment_row_id = c.deployment OFFSET 0) i)
     SELECT i.tenant_name AS tenant, d.site_name AS site, d.row_id AS deployment, i.id, i.node_id AS node,
         coalesce(i.host_id, i.id) AS host, i.state = 'started' AS is_started,
         i.state IN ('uninitialized', 'stopping', 'stopped', 'deleting', 'deleted')
@@ -42,14 +42,15 @@ const INSTANCES_SQL: &str = concat!(
                 THEN extract(epoch FROM l.timeout * 0.8)
             ELSE a.heartbeat END::float8 AS heartbeat,
         a.life IS NULL AS needs_broker, extract(epoch FROM now() - l.last_contact)::float8 AS agent_age,
-        extract(epoch FROM now() - f.fired_at)::float8 AS firing_age
-    FROM chosen JOIN node_instances i USING (tenant_name, id)
+        extract(epoch FROM now() - f.fired_at)::float8 AS firing_age, extract(epoch FROM now())::float8 AS read_at
+    FROM chosen i
     JOIN deployments d ON d.row_id = i.deployment_row_id
     LEFT JOIN active ON active.deployment_row_id = d.row_id
     LEFT JOIN restarting r ON r.deployment = d.row_id AND r.host = i.host_id
     LEFT JOIN agents a ON a.tenant_name = i.tenant_name AND a.node_instance_id = i.id
     LEFT JOIN agent_liveness l ON l.queue = a.queue
     LEFT JOIN policy_firings f ON f.deployment_row_id = d.row_id AND f.subject = i.id
+    WHERE i.is_watched OR a.state <> 'deleted'
     ORDER BY d.row_id, coalesce(i.host_id, i.id), i.id"
 );
 
@@ -75,7 +76,8 @@ const RECORDS_SQL: &str = concat!(
     ended!(),
     ") AS is_running, bool_or(status = 'failed') AS has_failed,
             bool_or(status = 'cancelled') AS is_cancelled, min(created_at) AS created_at
-        FROM executions WHERE id = ANY (r.executions)) heal"
+        FROM executions WHERE id = ANY (r.executions)) heal
+    WHERE r.deployment_row_id = ANY ($1)"
 );
 
 /// A node instance. Only a host has the facts about an agent.
@@ -101,6 +103,8 @@ pub struct InstanceFacts {
     pub needs_broker: bool,
     pub agent_age: Option<f64>,
     pub firing_age: Option<f64>,
+    /// The Unix time to which the ages refer.
+    pub read_at: f64,
 }
 
 /// A stored decision, with the changes that users and executions have made since.
@@ -141,27 +145,32 @@ fn stored_record(row: &Row) -> Result<StoredHealRecord, StoreError> {
 }
 
 impl Store {
-    /// Returns the instances of these deployments and all other hosts with an agent, sorted by deployment and host.
+    /// Returns the hosts with an agent in `deployments`, and all instances of those that are also `watched`. The
+    /// result is sorted by deployment and host.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn heal_instances(&self, deployments: &[i64]) -> Result<Vec<InstanceFacts>, StoreError> {
-        let rows = self.client().await?.read(INSTANCES_SQL, &[&deployments]).await?;
+    pub async fn heal_instances(&self, watched: &[i64], deployments: &[i64]) -> Result<Vec<InstanceFacts>, StoreError> {
+        let rows = self
+            .client()
+            .await?
+            .read(INSTANCES_SQL, &[&watched, &deployments])
+            .await?;
         let facts = |row: &Row| {
             from_row! { row => InstanceFacts,
                 tenant, site, deployment, id, node, host, is_started, is_stopped, is_foreign, is_busy, heartbeat,
-                needs_broker, agent_age, firing_age
+                needs_broker, agent_age, firing_age, read_at
             }
         };
         Ok(rows.iter().map(facts).collect())
     }
 
-    /// Returns all stored decisions.
+    /// Returns the stored decisions of these deployments.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn heal_records(&self) -> Result<Vec<StoredHealRecord>, StoreError> {
-        let rows = self.client().await?.read(RECORDS_SQL, &[]).await?;
+    pub async fn heal_records(&self, deployments: &[i64]) -> Result<Vec<StoredHealRecord>, StoreError> {
+        let rows = self.client().await?.read(RECORDS_SQL, &[&deployments]).await?;
         rows.iter().map(stored_record).collect()
     }
 }

@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use crate::authority::Bookkeeping;
 use crate::policies::insert_firing;
+use crate::pool::KEEP_REVISION;
 use crate::{ClaimedExecution, JsonText, NewExecution, PolicyConditions, Store, StoreError};
 
 /// One policy on one host.
@@ -92,7 +93,8 @@ impl Store {
         changes: &[HealRecordChange],
     ) -> Result<bool, StoreError> {
         // The lock skips a deployment that is being deleted.
-        let sql = "WITH fence AS (UPDATE health.heal_rounds
+        let sql = format!(
+            "WITH fence AS (UPDATE health.heal_rounds
                 SET epoch = epoch + 1, round = round + $2, manager = $3, unix_time = $4, clock = $5
                 WHERE epoch = $1 RETURNING epoch),
             changes AS (SELECT c.* FROM jsonb_to_recordset($6) AS c (deployment bigint, group_name text, policy text,
@@ -103,18 +105,20 @@ impl Store {
                 AND (r.deployment_row_id, r.group_name, r.policy, r.host)
                     = (c.deployment, c.group_name, c.policy, c.host)),
             stored AS (INSERT INTO health.heal_records AS r
-                SELECT deployment, group_name, policy, host, record, '{}', is_release_handled
+                SELECT deployment, group_name, policy, host, record, '{{}}', is_release_handled
                 FROM changes WHERE record IS NOT NULL
                 ON CONFLICT (deployment_row_id, group_name, policy, host) DO UPDATE SET record = excluded.record,
-                    is_release_requested = r.is_release_requested AND NOT excluded.is_release_requested)
-            SELECT epoch FROM fence";
+                    is_release_requested = r.is_release_requested AND NOT excluded.is_release_requested),
+            uncounted AS ({KEEP_REVISION} AND $6 = '[]' AND EXISTS (SELECT FROM fence))
+            SELECT epoch FROM fence"
+        );
         let new_rounds = i64::from(!round.is_counted);
         let clock = json!(round.clock);
         let changes = json!(changes);
         let client = self.writer(&Bookkeeping).await?;
         let fence = client
             .write_opt(
-                sql,
+                &sql,
                 &[&round.epoch, &new_rounds, &manager, &round.unix_time, &clock, &changes],
             )
             .await?;

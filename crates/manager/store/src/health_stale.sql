@@ -4,10 +4,7 @@ WITH RECURSIVE marks AS (
     SELECT number, deployment_row_id FROM health.stale_marks
     WHERE is_summarized <= $1 AND number <= $2 ORDER BY is_summarized, number LIMIT $3),
 -- An agent becomes silent without any commit.
-silent AS (
-    SELECT DISTINCT host.deployment_row_id FROM agent_liveness a,
-        LATERAL (SELECT deployment_row_id FROM nonresponsive_hosts WHERE id = a.node_instance_id OFFSET 0) host
-    WHERE $1 AND a.state = 'nonresponsive'),
+silent AS (SELECT DISTINCT deployment_row_id FROM overdue_agents WHERE $1 AND is_silent_host),
 known_silent AS (SELECT deployment_row_id FROM health.summaries WHERE $1 AND has_silent_host),
 changed_agents AS ((TABLE silent EXCEPT TABLE known_silent) UNION (TABLE known_silent EXCEPT TABLE silent) LIMIT $3),
 stale (row_id) AS (

@@ -9,7 +9,7 @@ use crate::connection::Transaction;
 use crate::deployments::lock_deployment;
 use crate::events::insert_events;
 use crate::executions::insert_execution;
-use crate::{NewExecution, Store, StoreError};
+use crate::{HostCache, NewExecution, Store, StoreError};
 
 /// SQL for a key that distinguishes tenant `t` from earlier tenants with the same name.
 const TENANT_KEY: &str = "t.name || ' ' || extract(epoch FROM t.created_at)";
@@ -109,15 +109,16 @@ impl Store {
         }))
     }
 
-    /// Returns the row IDs of the deployments that have policies, each with a hash that changes when the policies
-    /// change.
+    /// Updates a cache with the row IDs of the deployments that have policies, each with a hash that changes when the
+    /// policies change. Returns the deployments whose policies or instances may have changed.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn policy_deployments_list(&self) -> Result<Vec<(i64, i64)>, StoreError> {
-        let sql = "SELECT row_id, policy_config_hash(d) FROM deployments d WHERE groups @? '$.*.policies.*'";
-        let rows = self.client().await?.read(sql, &[]).await?;
-        Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+    pub async fn policy_deployments_refresh(&self, cache: &mut HostCache<(i64, i64)>) -> Result<Vec<i64>, StoreError> {
+        let sql = "SELECT d.row_id, policy_config_hash(d) FROM deployments d
+            WHERE d.row_id = changed.row_id AND groups @? '$.*.policies.*'";
+        self.refresh_host_cache(cache, sql, |row| Ok((row.get(0), row.get(1))))
+            .await
     }
 
     /// Returns a deployment with policies, or `None` if it no longer exists.

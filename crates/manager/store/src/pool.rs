@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_runtime::progress;
 use conclave_types::{Credential, ExecutionId};
 use deadpool::managed::QueueMode;
 use deadpool_postgres::Runtime;
@@ -19,6 +20,7 @@ use crate::connector::Connector;
 use crate::identity::IdentityGuard;
 use crate::list::TotalsCache;
 use crate::pending_work::PendingWork;
+use crate::promotion::BACKGROUND_DELAY;
 use crate::request_transaction::{self, RequestTransaction};
 use crate::sessions::APPLICATION_NAME;
 use crate::{Authority, InstanceRow, NewLease, StoreError, TaskLease, request_retry};
@@ -27,7 +29,14 @@ use crate::{Authority, InstanceRow, NewLease, StoreError, TaskLease, request_ret
 pub(crate) const REVISION: &str = "(pg_snapshot_xmax(pg_current_snapshot())::text::bigint
     - (SELECT count(*) FROM pg_snapshot_xip(pg_current_snapshot()))
     - (SELECT sum(commits)::bigint FROM health.probes))";
+/// Keeps a statement that records only a time of contact out of the revision. The caller appends its own condition, and
+/// must write nothing else in the transaction. Half of the slots stay free for the probes, and without a free slot the
+/// commit counts as a change.
+pub(crate) const KEEP_REVISION: &str = "UPDATE health.probes SET commits = commits + 1
+    WHERE slot = (SELECT slot FROM health.probes WHERE slot > 8 LIMIT 1 FOR UPDATE SKIP LOCKED)";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// A connection that has been idle for this long is probably not needed before a switchover pauses the writes.
+const SURPLUS_AFTER: Duration = Duration::from_millis(200);
 
 /// Database connection settings.
 #[derive(Debug, Clone)]
@@ -217,14 +226,25 @@ impl Store {
         let mut pause = self.pause.clone();
         loop {
             drop(pause.wait_for(|is_paused| !is_paused).await);
-            let client = check_out(self.pool_of_caller())
-                .await
-                .map_err(|error| error.to_string())?;
+            let pool = self.pool_of_caller();
+            let checked_out = if progress::is_in_job() {
+                self.connect_after_requests(|| check_out(pool).boxed()).await
+            } else {
+                check_out(pool).await
+            };
+            let client = checked_out.map_err(|error| error.to_string())?;
             // If a pause began while the connection was being opened, this process may have been reported as idle.
             if !self.is_pause_active() {
                 return Ok(client);
             }
         }
+    }
+
+    /// Runs `connect` for background work, which leaves a new primary to the waiting requests for a moment. An attempt
+    /// may be cancelled and repeated.
+    pub(crate) async fn connect_after_requests<F: Future>(&self, connect: impl Fn() -> F) -> F::Output {
+        let promotion = &self.pool.manager().promotion;
+        promotion.connect_after(BACKGROUND_DELAY, connect).await
     }
 
     /// A closed channel does not pause callers: its sender has stopped, so this process is shutting down.
@@ -251,6 +271,30 @@ impl Store {
         self.pool.manager().warm.set_primary(server);
     }
 
+    /// Records that a candidate is being promoted, so that no server can accept a connection.
+    pub fn record_promotion_start(&self) {
+        self.request_pool.manager().promotion.record_start();
+        self.pool.manager().promotion.record_start();
+    }
+
+    /// Records that a new primary accepts connections. Background jobs then wait for a moment.
+    pub fn record_promotion_end(&self) {
+        self.request_pool.manager().promotion.record_end();
+        self.pool.manager().promotion.record_end();
+    }
+
+    /// Closes the unused connections except one in each pool. A switchover waits for each remaining session to exit.
+    pub fn close_surplus_connections(&self) {
+        for pool in [&self.pool, &self.request_pool] {
+            let mut idle = pool.status().available;
+            pool.retain(|_, metrics| {
+                let is_surplus = idle > 1 && metrics.last_used() >= SURPLUS_AFTER;
+                idle -= usize::from(is_surplus);
+                !is_surplus
+            });
+        }
+    }
+
     /// Returns whether no pooled connection is currently in use.
     pub fn is_idle(&self) -> bool {
         let statuses = [self.pool.status(), self.request_pool.status()];
@@ -270,7 +314,7 @@ impl Store {
         )
     }
 
-    /// Returns a number that changes after every commit that modified data.
+    /// Returns a number that changes after every commit that modified data, except probes and routine heartbeats.
     ///
     /// # Errors
     /// Fails if the database cannot be read.

@@ -131,10 +131,12 @@ pub const TABLES: &[Table] = &[
     cluster_data("directories.deletions", Bound::Pruned),
     cluster_data("directories.heads", Bound::Objects),
     cluster_data("directories.incomplete_commits", Bound::Objects),
+    cluster_data("directories.last_collection", Bound::Fixed),
     cluster_data("directories.leases", Bound::Fixed),
     cluster_data("directories.objects", Bound::Pruned),
     cluster_data("directories.state", Bound::Fixed).tolerated(&["collected_at"]),
     cluster_data("directories.versions", Bound::Pruned).repaired(&["created_at"]),
+    cluster_data("health.agent_contacts", Bound::Objects).tolerated(&["due_at"]),
     cluster_data("health.assessments", Bound::Fixed),
     cluster_data("health.clock", Bound::Fixed)
         .repaired(&["latest"])
@@ -147,6 +149,7 @@ pub const TABLES: &[Table] = &[
     cluster_data("health.heartbeat", Bound::Fixed),
     cluster_data("health.hook_events", Bound::Pruned).tolerated(&["created_at", "next_attempt_at"]),
     cluster_data("health.hook_managers", Bound::Fixed),
+    cluster_data("health.host_changes", Bound::Pruned),
     cluster_data("health.policy_errors", Bound::Objects),
     cluster_data("health.probes", Bound::Fixed),
     cluster_data("health.stale_marks", Bound::Pruned),

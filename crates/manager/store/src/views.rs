@@ -15,7 +15,7 @@ macro_rules! definitions {
 /// Each view comes after those that it uses.
 pub(crate) const VIEWS: &[(&str, &str)] = &definitions! {
     agent_liveness
-    tenant_roles managed_tenants deployment_parents nonresponsive_hosts policy_states
+    tenant_roles managed_tenants deployment_parents nonresponsive_hosts overdue_agents policy_states
     deployment_states api_executions api_agents api_audit_log
     api_blueprints api_blueprints_filters api_deployment_groups api_deployment_modifications api_deployment_updates
     api_deployments api_deployments_filters api_event_counts api_events api_execution_groups api_execution_schedules

@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use crate::authority::Bookkeeping;
 use crate::connection::decode;
-use crate::{Store, StoreError};
+use crate::{HostCache, Store, StoreError};
 
 const STATISTICS_SQL: &str = concat!(
     "
@@ -34,14 +34,28 @@ const STATISTICS_SQL: &str = concat!(
         'queue_age_seconds', (SELECT greatest(extract(epoch FROM now() - min(since)), 0)::bigint FROM active
             WHERE is_queued),
         'deployments', (SELECT coalesce(jsonb_object_agg(status, count), '{}') FROM statuses),
-        'policies', (SELECT coalesce(jsonb_object_agg(state, count), '{}')
-            FROM (SELECT state, count(*) FROM policy_states GROUP BY 1) p),
-        'started_agents', (SELECT count(*) FROM agent_liveness WHERE state = 'started'),
-        'nonresponsive_agents', (SELECT count(*) FROM nonresponsive_hosts),
+        'nonresponsive_agents', (SELECT count(*) FROM overdue_agents WHERE is_silent_host),
         'pending_deliveries', (SELECT count(*) FROM pending),
         'delivery_age_seconds',
-            (SELECT greatest(extract(epoch FROM now() - min(created_at)), 0)::bigint FROM pending))"
+            (SELECT greatest(extract(epoch FROM now() - min(created_at)), 0)::bigint FROM pending)),
+        (SELECT count(*) FROM overdue_agents WHERE state = 'nonresponsive') AS silent_agents,
+        health.has_policies() OR (SELECT min(queue) FROM health.agent_contacts) IS NOT NULL AS has_hosts"
 );
+
+const HOST_COUNTS_SQL: &str = "SELECT jsonb_build_object(
+        'policies', ARRAY(SELECT state FROM policy_states WHERE deployment_row_id = d.row_id),
+        'started_agents', (SELECT count(*) FROM node_instances i
+            JOIN agents a ON a.tenant_name = i.tenant_name AND a.node_instance_id = i.id
+            WHERE i.deployment_row_id = d.row_id AND a.state = 'started'))
+    FROM deployments d WHERE d.row_id = changed.row_id";
+
+/// One deployment's share of the figures about agents and policies.
+#[derive(Debug, Deserialize)]
+pub struct HostCounts {
+    policies: Vec<PolicyState>,
+    /// This number includes the nonresponsive agents.
+    started_agents: u64,
+}
 
 /// The executions of one workflow that ended with one status, and took up to `duration` seconds.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -99,9 +113,22 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn work_statistics(&self) -> Result<WorkStatistics, StoreError> {
+    pub async fn work_statistics(&self, cache: &mut HostCache<HostCounts>) -> Result<WorkStatistics, StoreError> {
         let statuses: Vec<&str> = HealthStatus::ALL.iter().map(HealthStatus::as_str).collect();
-        decode(&self.client().await?.read_one(STATISTICS_SQL, &[&statuses]).await?)
+        let row = self.client().await?.read_one(STATISTICS_SQL, &[&statuses]).await?;
+        let mut statistics: WorkStatistics = decode(&row)?;
+        if row.get("has_hosts") {
+            self.refresh_host_cache(cache, HOST_COUNTS_SQL, decode).await?;
+        } else {
+            *cache = HostCache::default();
+        }
+        for state in cache.items().flat_map(|counts| &counts.policies) {
+            *statistics.policies.entry(*state).or_default() += 1;
+        }
+        let started_agents: u64 = cache.items().map(|counts| counts.started_agents).sum();
+        let silent_agents: i64 = row.get("silent_agents");
+        statistics.started_agents = started_agents.saturating_sub(silent_agents.unsigned_abs());
+        Ok(statistics)
     }
 
     /// Replaces the results of single executions with their sums.

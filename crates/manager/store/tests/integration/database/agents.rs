@@ -6,9 +6,9 @@ use conclave_store::{AgentHeartbeat, AgentRow, TaskOffer};
 use super::clock::connect;
 use super::*;
 
-const QUEUE: &str = "agent-a";
+pub(super) const QUEUE: &str = "agent-a";
 
-async fn start_agent(store: &Store) {
+pub(super) async fn start_agent(store: &Store) {
     create_deployment(store).await;
     let agent = AgentRow {
         tenant: TENANT.into(),

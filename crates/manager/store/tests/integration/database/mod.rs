@@ -6,6 +6,7 @@ mod catalog;
 mod clock;
 mod hold;
 mod hook_events;
+mod host_changes;
 mod leases;
 mod plugins;
 mod policies;
@@ -242,6 +243,7 @@ async fn deposed_owner_cannot_write() {
         dependencies: vec![OperationId(Uuid::now_v7())],
         parameters: json!({"x": 1}),
         failure: None,
+        is_timeout: None,
     };
     store
         .execution_begin(&first, &[proofs::masked(event(id, "start"))])

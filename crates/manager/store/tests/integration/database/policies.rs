@@ -61,7 +61,8 @@ async fn a_paused_policy_does_not_fire_and_an_error_is_shown_until_it_fires() {
     create_deployment(&store).await;
     let add_policy = r#"UPDATE deployments SET groups = '{"hosts": {"policies": {"silent": {"type": "t"}}}}'"#;
     connect(&server).await.batch_execute(add_policy).await.unwrap();
-    let (row, _) = store.policy_deployments_list().await.unwrap()[0];
+    let mut listed = conclave_store::HostCache::default();
+    let row = store.policy_deployments_refresh(&mut listed).await.unwrap()[0];
     let deployment = store.policy_deployment_get(row).await.unwrap().unwrap();
     let current = async || {
         store
@@ -141,14 +142,14 @@ async fn heal_rounds_are_fenced_and_see_the_intended_state() {
             .unwrap()
     );
 
-    let status = async || store.heal_records().await.unwrap()[0].heal.unwrap().status;
+    let status = async || store.heal_records(&[deployment]).await.unwrap()[0].heal.unwrap().status;
     assert_eq!(status().await, HealStatus::Running);
     let fail = "UPDATE executions SET status = 'failed', ended_at = now() WHERE status = 'pending';
         UPDATE node_instances SET state = 'started'";
     client.batch_execute(fail).await.unwrap();
     assert_eq!(status().await, HealStatus::Failed);
 
-    let is_stopped = async || store.heal_instances(&[deployment]).await.unwrap()[0].is_stopped;
+    let is_stopped = async || store.heal_instances(&[deployment], &[deployment]).await.unwrap()[0].is_stopped;
     assert!(!is_stopped().await);
     let stop = NewExecution {
         workflow: "stop".into(),
@@ -177,5 +178,5 @@ async fn heal_rounds_are_fenced_and_see_the_intended_state() {
             .await
             .unwrap()
     );
-    assert!(store.heal_records().await.unwrap().is_empty());
+    assert!(store.heal_records(&[deployment]).await.unwrap().is_empty());
 }

@@ -32,6 +32,11 @@ const REVIEWED_CHANGES: &[&str] = &[
     "operations trigger changed_health",
     "operations trigger stale_health",
     "health.deployments trigger merge_marks",
+    // These triggers write only to new tables, and lock only a row that belongs to the changed agent.
+    "agents trigger changed_hosts",
+    "deployments trigger changed_hosts",
+    "node_instances trigger changed_hosts",
+    "policy_firings trigger changed_hosts",
     // These triggers only notify a channel to which the previous release does not listen.
     "deployments trigger announce_work",
     "execution_schedules trigger announce_work",
