@@ -6,7 +6,7 @@ pub(crate) mod health;
 pub(crate) mod health_page;
 mod history;
 mod nested;
-mod projection;
+pub(crate) mod projection;
 mod removal;
 mod resource;
 mod rules;
@@ -48,7 +48,7 @@ pub struct ListQuery {
     pub equal: Vec<(String, Vec<String>)>,
     /// Pattern filters: a field and the `ILIKE` pattern that it must match.
     pub like: Vec<(String, String)>,
-    /// Time range filters: a field, an inclusive start and an exclusive end. An empty bound means unbounded.
+    /// Ranges of times or UUIDs: a field, an inclusive start and an exclusive end. An empty bound means unbounded.
     pub range: Vec<(String, String, String)>,
     /// Substring to search for in the ID.
     pub search: Option<String>,
@@ -270,14 +270,16 @@ pub(crate) fn conditions(resource: Resource, query: &ListQuery) -> Result<Condit
     }
     for (field, from, to) in &query.range {
         let column = resource.column(field)?;
+        let (column, kind) = if resource.is_uuid(column) {
+            (format!("{column}_uuid"), "uuid")
+        } else {
+            (column.to_owned(), "timestamptz")
+        };
         for (bound, operator) in [(from, ">="), (to, "<")]
             .into_iter()
             .filter(|(bound, _)| !bound.is_empty())
         {
-            conditions.add(
-                |n| format!("{column} {operator} ${n}::text::timestamptz"),
-                bound.clone(),
-            );
+            conditions.add(|n| format!("{column} {operator} ${n}::text::{kind}"), bound.clone());
         }
     }
     let mut searched: Vec<_> = query.search.iter().map(|part| (resource.search(), part)).collect();

@@ -87,13 +87,19 @@ pub(super) fn list_query(visitor: &Visitor) -> Vec<(&str, &str)> {
         .chain([
             ("_search_name", visitor.param("search")),
             ("_sort", visitor.param("sort")),
+            ("_count", "false"),
         ])
         .collect()
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let report: HealthReport = fetch_page(&visitor, "/deployment-health", &list_query(&visitor)).await?;
-    let list = ListPage::new("/deployments", report.page);
+    let has_counts = !report.counts.is_empty() || report.page.items.is_empty();
+    let list = if has_counts {
+        ListPage::new("/deployments", report.page)
+    } else {
+        ListPage::uncounted("/deployments", report.page)
+    };
     let permissions = visitor.permissions().await?;
     let is_filtered = FILTERS
         .iter()
@@ -103,10 +109,13 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let sort = Some(visitor.param("sort"))
         .filter(|sort| !sort.is_empty())
         .unwrap_or("status");
-    let details = capitalize(&pluralize(list.total, "deployment")) + if is_filtered { " found." } else { "." };
+    let details = list.describe_total("deployment") + if is_filtered { " found." } else { "." };
     let main = html! {
         div.head {
-            div { h1 { "Deployments" } (render_summary(&report.counts, &details)) }
+            div {
+                h1 { "Deployments" }
+                @if has_counts { (render_summary(&report.counts, &details)) } @else { p.dim { (details) } }
+            }
             @if permissions.allows(Permission::DeploymentCreate) {
                 a.button href=(visitor.page_url("/blueprints")) { "Create deployment" }
             }
@@ -123,7 +132,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                     h2 #selected data-own { "0 selected" }
                     button { "Run workflow on selection" }
                     a href={(visitor.page_url("/bulk")) (visitor.with_param("all", "true"))} {
-                        "Select all " (format_number(list.total))
+                        "Select all" @if has_counts { " " (format_number(list.total)) }
                     }
                 } }
                 div.scroll { table {
@@ -162,6 +171,9 @@ pub(super) fn render_summary(counts: &BTreeMap<HealthStatus, usize>, details: &s
 }
 
 fn render_filters(visitor: &Visitor, counts: &BTreeMap<HealthStatus, usize>, is_filtered: bool) -> Markup {
+    let statuses = HealthStatus::ALL
+        .iter()
+        .filter(|status| counts.is_empty() || counts.contains_key(*status));
     html! {
         form.find method="get" {
             input type="search" name="search" value=(visitor.param("search")) placeholder="Search by name or ID"
@@ -172,9 +184,10 @@ fn render_filters(visitor: &Visitor, counts: &BTreeMap<HealthStatus, usize>, is_
                 div.menu.form.filters {
                     label.field { "Status" select name="status" {
                         option value="" { "Any" }
-                        @for (status, count) in counts {
+                        @for status in statuses {
                             option value=(status) selected[status.as_str() == visitor.param("status")] {
-                                (health_status(*status).1) " (" (count) ")"
+                                (health_status(*status).1)
+                                @if let Some(count) = counts.get(status) { " (" (count) ")" }
                             }
                         }
                     } }

@@ -102,7 +102,7 @@ fn time_range(visitor: &Visitor) -> String {
 fn render_filters(visitor: &Visitor) -> Markup {
     html! { form.find method="get" {
         @for name in ["status", "group"] { input type="hidden" name=(name) value=(visitor.param(name)); }
-        input type="search" name="search" value=(visitor.param("search")) placeholder="Search by ID"
+        input type="search" name="search" value=(visitor.param("search")) placeholder="Start of an ID"
             aria-label="Search by ID" aria-keyshortcuts="/";
         input name="workflow" value=(visitor.param("workflow")) placeholder="Workflow" aria-label="Workflow";
         @for (name, caption) in [("since", "From"), ("until", "To")] { label.row.dim {

@@ -20,6 +20,8 @@ const LONG_LISTS: [&str; 5] = [
 ];
 /// A long list is counted only up to this many items after the start of the page.
 const MAX_COUNTED: usize = 500;
+/// Skipping an agent costs as much as showing it.
+const MAX_COUNTED_AGENTS: usize = 100;
 
 /// The page of a list that the URL selects.
 pub(super) struct ListPage<T> {
@@ -44,6 +46,21 @@ fn requested_offset(visitor: &Visitor) -> usize {
     visitor.param("from").parse().unwrap_or(0_u32) as usize
 }
 
+/// Returns the `_range` of the UUIDs that start with `prefix`. An index serves it, whereas `_search` reads every ID.
+pub(super) fn id_prefix_range(prefix: &str) -> String {
+    let digits = prefix.trim().replace('-', "");
+    if digits.is_empty() {
+        return String::new();
+    }
+    let is_valid = digits.len() <= 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    match u128::from_str_radix(&format!("{digits:f<32}"), 16) {
+        Ok(u128::MAX) if is_valid => format!("id,{digits:0<32},"),
+        Ok(last) if is_valid => format!("id,{digits:0<32},{:032x}", last + 1),
+        // No ID is below zero.
+        _ => format!("id,,{:032x}", 0),
+    }
+}
+
 async fn fetch_range<R: DeserializeOwned>(
     visitor: &Visitor,
     path: &str,
@@ -53,13 +70,12 @@ async fn fetch_range<R: DeserializeOwned>(
 ) -> Result<R, ApiError> {
     let size = size.to_string();
     let offset = offset.to_string();
+    let search = visitor.param("search");
+    let id_range = id_prefix_range(search);
     let paging: &[_] = match path {
+        "/executions" => &[("_size", &*size), ("_offset", &offset), ("_range", &id_range)],
         "/audit" => &[("size", &*size), ("offset", &offset)],
-        _ => &[
-            ("_size", &*size),
-            ("_offset", &offset),
-            ("_search", visitor.param("search")),
-        ],
+        _ => &[("_size", &*size), ("_offset", &offset), ("_search", search)],
     };
     visitor.api.get(path, &[query, paging].concat()).await
 }
@@ -70,7 +86,12 @@ impl<T: DeserializeOwned> ListPage<T> {
         if LONG_LISTS.contains(&path) {
             let count_option = if path == "/audit" { "count" } else { "_count" };
             let uncounted = [query, &[(count_option, "false")]].concat();
-            let limit = requested_offset(visitor) + MAX_COUNTED;
+            let max_counted = if path == "/agents" {
+                MAX_COUNTED_AGENTS
+            } else {
+                MAX_COUNTED
+            };
+            let limit = requested_offset(visitor) + max_counted;
             let beyond: List<IgnoredAny> = fetch_range(visitor, path, &uncounted, limit, 1).await?;
             if !beyond.items.is_empty() {
                 let page = Self::new(path, fetch_page(visitor, path, &uncounted).await?);
@@ -82,6 +103,17 @@ impl<T: DeserializeOwned> ListPage<T> {
             }
         }
         Ok(Self::new(path, fetch_page(visitor, path, query).await?))
+    }
+
+    /// Creates a page of a list whose total only shows whether more items follow.
+    pub(super) fn uncounted(path: &'static str, list: List<T>) -> Self {
+        let page = Self::new(path, list);
+        let end = page.offset + page.items.len();
+        Self {
+            total: page.total.min(end),
+            exceeds_total: page.total > end,
+            ..page
+        }
     }
 
     /// Returns the size of the list, such as "3 executions" or "More than 500 executions".
@@ -142,7 +174,7 @@ impl<T: DeserializeOwned> ListPage<T> {
         let last = self.offset + self.items.len();
         let to = |offset: usize| visitor.with_param("from", &offset.to_string());
         html! {
-            @if self.total > self.items.len() {
+            @if self.exceeds_total || self.total > self.items.len() {
                 div.pages {
                     span.dim {
                         (format_number(first)) " to " (format_number(last)) " of "
@@ -151,7 +183,7 @@ impl<T: DeserializeOwned> ListPage<T> {
                     }
                     span.row {
                         @if self.offset > 0 { a.button href=(to(self.offset.saturating_sub(PAGE_SIZE))) { "Previous" } }
-                        @if last < self.total { a.button href=(to(last)) { "Next" } }
+                        @if self.exceeds_total || last < self.total { a.button href=(to(last)) { "Next" } }
                     }
                 }
             }

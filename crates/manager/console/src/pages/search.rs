@@ -8,6 +8,7 @@ use maud::html;
 
 use super::actions::redirect_or_error;
 use super::executions::target_name;
+use super::lists::id_prefix_range;
 use crate::api::{ApiError, encode};
 use crate::layout::{Page, TABS, Tab};
 use crate::visitor::Visitor;
@@ -50,7 +51,7 @@ async fn search_results(visitor: &Visitor) -> Result<Vec<(String, &'static str, 
     if term.len() >= ID_PREFIX_MIN && term.chars().all(|c| c.is_ascii_hexdigit() || c == '-') {
         for execution in visitor
             .api
-            .list::<Execution>("/executions", &[("_search", term), ("_size", "20")])
+            .list::<Execution>("/executions", &[("_range", &id_prefix_range(term)), ("_size", "20")])
             .await?
             .items
         {

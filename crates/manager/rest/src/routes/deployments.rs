@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::http::request::Parts;
 use conclave_model::{
     CreateDeployment, CreateDeploymentOptions, Dependency, Deployment, DeploymentGroup, DeploymentId,
-    DeploymentWorkflows, ErrorCode, HealthFilters, HealthReport, New, VisibilityLevel,
+    DeploymentWorkflows, ErrorCode, GetDeploymentOptions, HealthFilters, HealthReport, New, VisibilityLevel,
 };
 use conclave_runtime::compute;
 use conclave_services::{Error, Result, Session};
@@ -13,7 +13,8 @@ use conclave_store::JsonText;
 use serde_json::value::{RawValue, to_raw_value};
 
 use crate::list::{Listed, Selection, list};
-use crate::reply::Rendered;
+use crate::object;
+use crate::reply::{GetOptions, Include, Rendered};
 use crate::route_table::Route;
 
 /// The errors of planning a deployment.
@@ -35,7 +36,8 @@ pub(super) fn routes() -> Vec<Route> {
         /// Lists deployments. It also accepts `_filter_id`, `_group_id`, `_dependencies_of` and `_environments_only`.
         GET "/deployments", DeploymentList => deployments(selection: Raw);
         /// Lists deployments with their health, most urgent first. `_sort` takes one of `status`, `display_name`,
-        /// `instances`, `execution`, `blueprint_id` and `site_name`.
+        /// `instances`, `execution`, `blueprint_id` and `site_name`. With `_count=false`, `counts` is empty if a search
+        /// or several filters match more than 200 deployments.
         GET "/deployment-health", DeploymentList => health(filters: Query, selection: Raw);
         /// Creates a deployment from a blueprint.
         PUT "/deployments/{id}", DeploymentCreate =>
@@ -44,7 +46,8 @@ pub(super) fn routes() -> Vec<Route> {
                 .audited("private_resource blueprint_id inputs:keys display_name site_name labels \
                     skip_plugins_validation runtime_only_evaluation auto_correct_types visibility");
         /// Returns a deployment.
-        GET "/deployments/{id}", DeploymentGet => Session::deployment_get(id: Path, options: Query);
+        GET "/deployments/{id}", DeploymentGet =>
+            get(id: Path, options: Query, fields: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Changes the labels, display name or owner of a deployment.
         PATCH "/deployments/{id}", DeploymentUpdate =>
             Session::deployment_edit(id: Path, request: Body).errors(&[ErrorCode::ParentNotFound])
@@ -77,7 +80,8 @@ pub(super) fn routes() -> Vec<Route> {
         /// Lists deployment groups.
         GET "/deployment-groups", DeploymentGroupList => list<DeploymentGroup>(selection: Raw);
         /// Returns a deployment group.
-        GET "/deployment-groups/{id}", DeploymentGroupGet => Session::get<DeploymentGroup>(id: Path);
+        GET "/deployment-groups/{id}", DeploymentGroupGet =>
+            object::get<DeploymentGroup>(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Creates a deployment group, or changes the given fields of one. A selection of members replaces the current
         /// members.
         PUT "/deployment-groups/{id}", DeploymentGroupCreate =>
@@ -116,6 +120,23 @@ pub(super) fn routes() -> Vec<Route> {
         PUT "/deployments/{id}/inter-deployment-dependencies", InterDeploymentDependencyCreate =>
             Session::dependencies_replace(id: Path, request: Body).audited("inter_deployment_dependencies:hidden");
     }
+}
+
+async fn get(
+    session: &Session,
+    id: DeploymentId,
+    options: GetDeploymentOptions,
+    fields: GetOptions,
+) -> Result<Rendered<Deployment>> {
+    let include = Include::of::<Deployment>(fields._include.as_deref())?;
+    let has_options = options.include_workdir || options.all_sub_deployments == Some(false);
+    // The service adds the availability of the workflows, and the marker of the deletion protection.
+    let json = if include.omits(&["workflows", "labels"]) && !has_options {
+        object::stored_fields::<Deployment>(session, id, &include).await?
+    } else {
+        include.render(&session.deployment_get(id, options).await?)?
+    };
+    Ok(Rendered::from_json(json))
 }
 
 pub(super) async fn deployments(session: &Session, selection: Selection<Deployment>) -> Listed<Deployment> {

@@ -41,12 +41,7 @@ impl Session {
         let mut page = List::complete(items.collect());
 
         let counts = selected.counts;
-        let mut total = 0;
-        for (status, count) in &counts {
-            if filters.status.is_empty() || filters.status.contains(status) {
-                total += *count as i64;
-            }
-        }
+        let total = selected.total;
         page.metadata.pagination.total = total;
         page.metadata.pagination.size = query.size.unwrap_or(total);
         page.metadata.pagination.offset = query.offset;

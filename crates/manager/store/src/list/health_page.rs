@@ -1,6 +1,6 @@
 //! Filters, sorts and counts deployments by their stored health, without reading the deployments outside the page.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_model::{DeploymentSummary, HealthFilters, HealthStatus};
 use tokio_postgres::Row;
@@ -10,14 +10,19 @@ use crate::{Store, StoreError};
 
 /// The fields that `health.summary_counts` has totals for, beside labels.
 const COUNTED_FIELDS: [&str; 2] = ["blueprint_id", "site_name"];
+/// A query that needs no total stops counting after this many matches.
+const MAX_COUNTED: i64 = 200;
 
 /// The result of [`Store::health_page`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthPage {
     /// The row IDs of the page's deployments, in order.
     pub row_ids: Vec<i64>,
-    /// The number of deployments with each status, before the filter `status` applies.
+    /// The number of deployments with each status, before the filter `status` applies. It is empty if the query needs
+    /// no total, and counting would read many deployments.
     pub counts: BTreeMap<HealthStatus, usize>,
+    /// Without counts, this is one more than the page's end if further deployments follow.
+    pub total: i64,
 }
 
 /// Returns the stored number of a status, which is its position in [`HealthStatus::ALL`].
@@ -132,10 +137,22 @@ impl<'a> Selection<'a> {
         Ok((sql, conditions))
     }
 
+    fn has_stored_counts(&self) -> bool {
+        !self.needs_deployments && self.facets.len() <= 1 && self.overrides.is_empty()
+    }
+
+    /// Returns whether [`Self::counts`] reads at most one more match than [`MAX_COUNTED`].
+    fn limits_counts(&self) -> bool {
+        !self.query.is_counted && (self.needs_deployments || self.facets.len() > 1)
+    }
+
     /// Returns a query for the number of selected deployments by audience and urgency.
     fn counts(&self) -> Result<(String, Conditions), StoreError> {
-        if self.needs_deployments || self.facets.len() > 1 || !self.overrides.is_empty() {
-            let (summaries, conditions) = self.summaries()?;
+        if !self.has_stored_counts() {
+            let (mut summaries, conditions) = self.summaries()?;
+            if self.limits_counts() {
+                summaries += &format!(" LIMIT {}", MAX_COUNTED + 1);
+            }
             let sql = format!("SELECT audience, shown_urgency, count(*) FROM ({summaries}) s GROUP BY 1, 2");
             return Ok((sql, conditions));
         }
@@ -151,8 +168,13 @@ impl<'a> Selection<'a> {
         Ok((sql, conditions))
     }
 
-    /// Returns a query for the row IDs of the page. The summaries of each audience are in order in an index.
-    fn page(&self, statuses: &[HealthStatus], audiences: Vec<String>) -> Result<(String, Conditions), StoreError> {
+    /// Returns a query for the row IDs of the page. The summaries of each audience are in order in an index. Without
+    /// `audiences`, the query sorts all matches.
+    fn page(
+        &self,
+        statuses: &[HealthStatus],
+        audiences: Option<BTreeSet<String>>,
+    ) -> Result<(String, Conditions), StoreError> {
         let order = order_by(&self.query)?;
         let (summaries, mut conditions) = self.summaries()?;
         let urgencies: Vec<String> = statuses.iter().map(|status| urgency(*status).to_string()).collect();
@@ -163,8 +185,8 @@ impl<'a> Selection<'a> {
         let offset = self.query.offset;
         let size = self.query.size.unwrap_or(i64::MAX - offset);
         let mut matches = format!("SELECT * FROM ({summaries}) s WHERE {has_status}");
-        if !self.needs_deployments {
-            let audiences = conditions.bind(audiences);
+        if let Some(audiences) = audiences {
+            let audiences = conditions.bind(Vec::from_iter(audiences));
             let end = offset.saturating_add(size);
             matches = format!(
                 "SELECT best.* FROM unnest(${audiences}::text[]) a (name),
@@ -203,21 +225,46 @@ impl Store {
         overrides: &[(i64, HealthStatus)],
     ) -> Result<HealthPage, StoreError> {
         let selection = Selection::new(query, filters, overrides);
-        let mut counts = BTreeMap::new();
-        let mut audiences: Vec<String> = Vec::new();
+        let mut counts: BTreeMap<HealthStatus, usize> = BTreeMap::new();
+        let mut audiences = BTreeSet::new();
+        let mut total = 0;
         for row in self.read_summaries(selection.counts()?).await? {
             let status = HealthStatus::ALL.get(row.get::<_, i16>(1) as usize);
             let status = status.ok_or_else(|| StoreError::Internal("a deployment has an unknown health".into()))?;
             *counts.entry(*status).or_default() += row.get::<_, i64>(2) as usize;
             if filters.status.is_empty() || filters.status.contains(status) {
-                audiences.push(row.get(0));
+                audiences.insert(row.get(0));
+                total += row.get::<_, i64>(2);
             }
         }
-        audiences.sort();
-        audiences.dedup();
+        if selection.limits_counts() && counts.values().sum::<usize>() > MAX_COUNTED as usize {
+            return self.uncounted_health_page(selection, &filters.status).await;
+        }
+        let audiences = (!selection.needs_deployments).then_some(audiences);
         let rows = self.read_summaries(selection.page(&filters.status, audiences)?).await?;
         let row_ids = rows.iter().map(|row| row.get(0)).collect();
-        Ok(HealthPage { row_ids, counts })
+        Ok(HealthPage { row_ids, counts, total })
+    }
+
+    /// Selects a page of a selection with many matches, of which it reads only the first ones.
+    async fn uncounted_health_page(
+        &self,
+        mut selection: Selection<'_>,
+        statuses: &[HealthStatus],
+    ) -> Result<HealthPage, StoreError> {
+        let unfiltered = ListQuery::all(selection.query.scope.clone());
+        let whole_scope = Selection::new(&unfiltered, &HealthFilters::default(), &[]);
+        let counts = self.read_summaries(whole_scope.counts()?).await?;
+        let audiences = counts.iter().map(|row| row.get(0)).collect();
+        let size = selection.query.size;
+        selection.query.size = size.map(|size| size.saturating_add(1));
+        let rows = self.read_summaries(selection.page(statuses, Some(audiences))?).await?;
+        let on_page = rows.iter().take(size.map_or(usize::MAX, |size| size as usize));
+        Ok(HealthPage {
+            row_ids: on_page.map(|row| row.get(0)).collect(),
+            counts: BTreeMap::new(),
+            total: selection.query.offset.saturating_add(rows.len() as i64),
+        })
     }
 
     /// Plans the statement for its values, because a filter can select one deployment or all of them.
