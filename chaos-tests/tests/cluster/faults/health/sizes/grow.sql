@@ -21,6 +21,22 @@ SELECT a.tenant_name, n.id || '_' || a.row_id, a.row_id, n.id, 1,
     CASE WHEN has_failed THEN 'creating' ELSE 'started' END
 FROM added a JOIN node_copies n ON n.deployment_row_id = a.row_id;
 
+-- Every fifth deployment has an agent and a policy. All have two versions of their directories.
+INSERT INTO agents (tenant_name, name, node_instance_id, queue, password_hash, settings, state, install_method,
+    heartbeat, life, last_seen)
+SELECT tenant_name, id, 'node_' || row_id, id, encode(repeat('x', 36)::bytea, 'base64'), '', 'started', 'remote',
+    3600, 'first', now() FROM added WHERE id ~ '[05]$';
+UPDATE deployments SET groups = '{"hosts": {"members": ["node"], "policies": {"silent": {
+    "type": "cloudify.policies.types.host_failure", "properties": {"service": ["cpu"], "timeout": 3600}, "triggers": {}}}}}'
+WHERE row_id IN (SELECT row_id FROM added WHERE id ~ '[05]$');
+SET CONSTRAINTS ALL IMMEDIATE;
+WITH versions AS (
+    INSERT INTO directories.versions (deployment, tree, is_checkpoint)
+    SELECT row_id, h.tree, false FROM added, directories.heads h, generate_series(1, 2) WHERE h.id = 'app' RETURNING *)
+UPDATE directories.heads h SET tree = v.tree, version = v.version
+FROM (SELECT deployment, tree, max(version) AS version FROM versions GROUP BY 1, 2) v WHERE v.deployment = h.deployment;
+UPDATE directories.state SET collected_at = '2000-01-01';
+
 -- Retention keeps the old installs. The deployment `app` gets a history that grows too.
 WITH history AS (
     SELECT tenant_name, row_id, created_by, 'install' AS workflow, interval '400 days' AS age,
@@ -35,8 +51,8 @@ inserted AS (
     FROM (SELECT *, clock_timestamp() - age AS at FROM history) timed RETURNING *)
 INSERT INTO events (message_id, execution_id, tenant_name, type, reported_timestamp, level, message)
 SELECT gen_random_uuid(), id, tenant_name, 'cloudify_log', ended_at,
-    CASE status WHEN 'terminated' THEN 'warning' ELSE 'error' END, 'checked'
-FROM inserted WHERE workflow_id <> 'install';
+    CASE WHEN line > 1 THEN 'info' WHEN status = 'terminated' THEN 'warning' ELSE 'error' END, 'checked'
+FROM inserted, generate_series(1, 5) line WHERE workflow_id <> 'install';
 
 INSERT INTO audit_log (creator_name, operation, ref_table, ref_identifier, request, status, source)
 SELECT creator_name, operation, ref_table, ref_identifier, request, status, source

@@ -23,22 +23,26 @@ const SMALL: u64 = 500;
 const LARGE: u64 = 10 * SMALL;
 /// A new session reads the catalog, and a small table has a cheaper plan than an index lookup.
 const TOLERATED_BUFFERS: u64 = 40;
-/// The garbage collection and the space budget of directories must read every directory, because directories share
-/// their objects. These are parts of the statements that list them.
-const WHOLE_PASSES: [&str; 3] = [
-    "IS NULL OR tenant = $2",
-    "JOIN directories.heads h USING",
-    "SELECT mirrored FROM",
+/// The test must report this statement, which shows that it can detect growth.
+const CONTROL_STATEMENT: &str = "SELECT max(display_name) AS control FROM deployments";
+/// Parts of the statements that the trials must include, because their jobs could skip the work.
+const EXPECTED_STATEMENTS: [&str; 4] = [
+    "directories.last_collection",
+    "FROM health.host_changes",
+    "FROM overdue_agents o",
+    "AS firing_age",
 ];
 
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 struct Cost {
     calls: u64,
     rows: u64,
     buffers: u64,
+    statement: String,
 }
 
-/// The costs of statements, by their text.
+/// The costs of statements, by their query ID. The text of a statement varies, because PostgreSQL replaces its
+/// constants only if it was parsed since the last reset.
 type Costs = BTreeMap<String, Cost>;
 
 /// Makes the node start PostgreSQL through a script that loads the extension, for which Conclave has no setting.
@@ -112,8 +116,9 @@ impl Node {
 
     /// Returns the costs since the last call. The call is a write, so no cached list survives it.
     async fn take_costs(&self) -> Costs {
-        let sql = "SELECT coalesce(json_object_agg(query, s), '{}') FROM (
-                SELECT query, sum(calls) AS calls, sum(rows) AS rows, sum(shared_blks_hit + shared_blks_read) AS buffers
+        let sql = "SELECT coalesce(json_object_agg(queryid, s), '{}') FROM (
+                SELECT queryid, min(query) AS statement, sum(calls) AS calls, sum(rows) AS rows,
+                    sum(shared_blks_hit + shared_blks_read) AS buffers
                 FROM pg_stat_statements GROUP BY 1) s;
             SELECT pg_stat_statements_reset(), txid_current()";
         serde_json::from_str(&self.sql(sql).await[0]).unwrap()
@@ -142,8 +147,7 @@ impl Node {
 
     /// Adds deployments, and lets the jobs process them.
     async fn grow(&self, from: u64, to: u64) {
-        let file = package_dir().join("tests/cluster/faults/health/sizes/grow.sql");
-        let template = std::fs::read_to_string(file).unwrap();
+        let template = read_sql("grow.sql");
         for first in (from..to).step_by(SMALL as usize) {
             let sql = template.replace("FIRST", &first.to_string());
             self.sql(&sql.replace("LAST", &(first + SMALL - 1).to_string())).await;
@@ -160,16 +164,19 @@ impl Node {
         self.database.run("VACUUM ANALYZE").await.unwrap();
     }
 
-    /// Returns the costs of installing a deployment and of the jobs' next rounds, for each of several trials.
+    /// Returns the costs of a few changes and of the jobs' next rounds, for each of several trials.
     async fn measure_jobs(&self, test: &TestCluster, prefix: &str) -> Vec<Costs> {
         let api = test.api(1);
         let mut trials = Vec::new();
         for trial in 0..3 {
             self.take_costs().await;
             let id = format!("{prefix}-{trial}");
-            Scripted::create(&api.0, &id).await;
+            let scripted = Scripted::create(&api.0, &id).await;
             api.run(&id, "install", json!({})).await;
+            scripted.run(&api.0, "date > state").await;
+            self.sql(&read_sql("change.sql")).await;
             self.run_every_job().await;
+            self.database.run(CONTROL_STATEMENT).await.unwrap();
             trials.push(self.take_costs().await);
         }
         trials
@@ -180,7 +187,7 @@ impl Node {
         self.take_costs().await;
         console.get(page).await;
         let mut costs = self.take_costs().await;
-        costs.retain(|statement, _| !background.contains_key(statement));
+        costs.retain(|id, _| !background.contains_key(id));
         costs
     }
 }
@@ -193,6 +200,11 @@ impl Drop for Node {
     }
 }
 
+fn read_sql(name: &str) -> String {
+    let directory = package_dir().join("tests/cluster/faults/health/sizes");
+    std::fs::read_to_string(directory.join(name)).unwrap()
+}
+
 fn is_within_limit(small: u64, large: u64) -> bool {
     large <= 2 * small + TOLERATED_BUFFERS
 }
@@ -203,8 +215,8 @@ fn total_buffers(costs: &Costs) -> u64 {
 
 /// Jobs poll by the clock, so their number of calls varies. A statement has grown if each call reads more, or if its
 /// calls or rows follow the number of deployments.
-fn has_grown(small: Cost, large: Cost) -> bool {
-    let per_call = |cost: Cost| cost.buffers / cost.calls.max(1);
+fn has_grown(small: &Cost, large: &Cost) -> bool {
+    let per_call = |cost: &Cost| cost.buffers / cost.calls.max(1);
     let is_repeated = large.calls.max(large.rows) > small.calls.max(small.rows) + LARGE / 2;
     let is_dearer = !is_within_limit(per_call(small), per_call(large));
     !is_within_limit(small.buffers, large.buffers) && (is_repeated || is_dearer)
@@ -213,13 +225,14 @@ fn has_grown(small: Cost, large: Cost) -> bool {
 /// Describes the statements that have grown in every trial. A single trial can include the planning of triggers.
 fn grown_statements(small: &[Costs], large: &[Costs]) -> Vec<String> {
     let mut grown = Vec::new();
-    for (statement, cost) in &large[0] {
-        let mut earlier = small.iter().rev().filter_map(|trial| trial.get(statement));
-        let before = earlier.next().copied().unwrap_or_default();
-        let has_grown_in = |trial: &Costs| trial.get(statement).is_some_and(|after| has_grown(before, *after));
-        if large.iter().all(has_grown_in) && !WHOLE_PASSES.iter().any(|part| statement.contains(part)) {
+    for (id, cost) in &large[0] {
+        let mut earlier = small.iter().rev().filter_map(|trial| trial.get(id));
+        let before = earlier.next().cloned().unwrap_or_default();
+        let has_grown_in = |trial: &Costs| trial.get(id).is_some_and(|after| has_grown(&before, after));
+        if large.iter().all(has_grown_in) {
+            let Cost { buffers, calls, .. } = before;
             grown.push(format!(
-                "a job's statement grew from {before:?} to {cost:?}: {statement}"
+                "a job's statement grew from {buffers} buffers in {calls} calls to {cost:?}"
             ));
         }
     }
@@ -257,6 +270,17 @@ async fn no_job_or_console_page_reads_twice_the_buffers_at_ten_times_the_size() 
     node.grow(SMALL, LARGE).await;
     let large_jobs = node.measure_jobs(&test, "large").await;
     let mut failures = grown_statements(&small_jobs, &large_jobs);
+    let control = failures.iter().position(|failure| failure.contains(CONTROL_STATEMENT));
+    failures.remove(control.expect("the growth of the control statement is detected"));
+    for part in EXPECTED_STATEMENTS {
+        if !large_jobs
+            .iter()
+            .flat_map(Costs::values)
+            .any(|cost| cost.statement.contains(part))
+        {
+            failures.push(format!("no job ran a statement with {part:?}"));
+        }
+    }
     for (page, small) in small_pages {
         let mut costs = node.measure_page(&console, &page, &background).await;
         if !is_within_limit(small, total_buffers(&costs)) {
@@ -267,12 +291,13 @@ async fn no_job_or_console_page_reads_twice_the_buffers_at_ten_times_the_size() 
         let large = total_buffers(&costs);
         println!("{small:6} {large:6} {page}");
         if !is_within_limit(small, large) {
-            let (statement, cost) = costs.iter().max_by_key(|(_, cost)| cost.buffers).unwrap();
+            let cost = costs.values().max_by_key(|cost| cost.buffers).unwrap();
             failures.push(format!(
-                "the page {page} grew from {small} to {large} buffers, with {cost:?}: {statement}"
+                "the page {page} grew from {small} to {large} buffers, with {cost:?}"
             ));
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+    console.check_search_results(install["id"].as_str().unwrap()).await;
     node.wait_until_idle().await;
 }

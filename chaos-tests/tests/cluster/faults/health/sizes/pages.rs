@@ -11,8 +11,19 @@ use super::TIMEOUT;
 
 const TENANT_URL: &str = "/console/tenants/default_tenant";
 /// The views that forms lead to, instead of links.
-const FORM_TARGETS: [&str; 9] = [
+const FORM_TARGETS: [&str; 20] = [
+    "/agents?search=missing",
     "/bulk?all=true",
+    "/bulk?all=true&search=copy",
+    "/deployments?search=copy",
+    "/deployments?search=copy&status=failed&sort=-execution",
+    "/deployments?label=team&blueprint_id=scripted",
+    "/deployments/app?show=log&search=missing",
+    "/events?search=checked",
+    "/events?search=missing",
+    "/executions?search=0123abcd",
+    "/find?search=0123abcd",
+    "/find?search=copy",
     "/deployments?status=failed",
     "/deployments?status=healthy&sort=-execution",
     "/deployments?label=team%3Dteam1",
@@ -49,6 +60,25 @@ impl Console {
         let text = String::from_utf8_lossy(&response.body).into_owned();
         assert_eq!(response.status, 200, "{page}: {text}");
         text
+    }
+
+    /// Checks that the searches find their matches, and say when they have stopped early.
+    pub(super) async fn check_search_results(&self, execution: &str) {
+        let by_id = format!("/executions?search={}", &execution[..11]);
+        for (page, expected) in [
+            (by_id.as_str(), execution),
+            ("/executions?search=no-id", "No matching results"),
+            ("/deployments?search=small", "3 deployments found"),
+            ("/deployments?search=copy", "More than 50 deployments found"),
+            ("/deployments?search=copy&from=50", "from=100"),
+            ("/events?search=check", "checked"),
+            ("/events?search=missing", "Search the whole log"),
+            ("/events?search=install&scope=all", execution),
+            ("/deployments/app?show=log&search=check", "checked"),
+        ] {
+            let html = self.get(page).await;
+            assert!(html.contains(expected), "{page} lacks {expected:?}: {html}");
+        }
     }
 
     /// Returns every page, and the tabs, filters and orders that each one links to.
