@@ -49,7 +49,8 @@ pub(crate) fn check(root: &Path) -> Result<Vec<String>> {
     Ok(broken_links)
 }
 
-fn list_files(dir: &Path) -> Result<Vec<PathBuf>> {
+/// Returns the files below a directory, except hidden files, build output and test data.
+pub(crate) fn list_files(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))? {
         let entry = entry?;

@@ -2,6 +2,7 @@
 
 mod corpus;
 mod credentials;
+mod guarantees;
 mod links;
 mod renames;
 mod shared_build;

@@ -1,5 +1,5 @@
 //! Checks the project's conventions: dependency layers, restricted libraries, package descriptions, file sizes,
-//! line widths and links.
+//! line widths, links and the tests of guarantees.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use cargo_metadata::{DependencyKind, MetadataCommand};
 
-use crate::{links, shared_build};
+use crate::{guarantees, links, shared_build};
 
 /// Maximum length of a source file. A longer file usually has more than one responsibility.
 const MAX_FILE_LINES: usize = 800;
@@ -123,6 +123,7 @@ pub(crate) fn run() -> Result<()> {
         check_files(metadata.workspace_root.join(dir).as_std_path(), &mut violations)?;
     }
     violations.extend(links::check(metadata.workspace_root.as_std_path())?);
+    violations.extend(guarantees::check(metadata.workspace_root.as_std_path())?);
     violations.extend(shared_build::check()?);
     let locked = MetadataCommand::new()
         .exec()
