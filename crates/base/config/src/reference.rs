@@ -10,11 +10,16 @@ use crate::keys::is_within;
 use crate::{Key, NodeConfig};
 
 const HEADER: &str = "| Key | Scope | Default | Description |\n| --- | --- | --- | --- |\n";
+/// Only the upgrade tests use this section. No released version can start a cluster that has finalized it.
+const HIDDEN_SECTION: &str = "testing.successor";
 
 /// Appends a row for each key below an object's schema.
 fn describe(schema: &Value, prefix: &str, table: &mut String) {
     for (name, field) in schema["properties"].as_object().unwrap() {
         let key = format!("{prefix}{name}");
+        if key == HIDDEN_SECTION {
+            continue;
+        }
         if field["properties"].is_object() {
             describe(field, &format!("{key}."), table);
             continue;
