@@ -28,7 +28,7 @@ pub struct NodeReport {
     pub name: String,
     /// Version of the manager.
     pub version: String,
-    /// The newest cluster version that the manager supports. Releases 1 to 3 do not report it.
+    /// The newest cluster version that the manager supports. Versions before 0.4 do not report it.
     #[serde(default)]
     pub max_cluster_version: Option<u32>,
     /// Process id of the manager.

@@ -19,7 +19,7 @@ pub struct ExecutorDetails {
     pub waiting: usize,
     /// Whether the node takes no new work. It is absent if the node's release cannot be drained.
     pub drained: Option<bool>,
-    /// The number of executions whose code ends with the manager. Release 3 does not report it.
+    /// The number of executions whose code ends with the manager. Version 0.3 does not report it.
     pub custom_workflows: Option<usize>,
     /// The sandbox protections that the machine lacks, each with its reason.
     pub missing_protections: BTreeMap<String, String>,

@@ -184,7 +184,7 @@ impl Storage {
             %head.tenant,
                             deployment = head.id,
                             conflict,
-                            "merged a directory of release 3"
+                            "merged a directory of version 0.3"
                         );
         }
         self.record(head, tree, Some(mirrored))

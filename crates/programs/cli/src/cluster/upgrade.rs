@@ -41,7 +41,7 @@ async fn hold(node: &NodeArgs) -> Result<UpgradeStatus> {
     let before = upgrade_of(&fetch_status(&config).await?)?;
     ensure!(
         before.cluster_version > UNVERSIONED,
-        "an upgrade from release 3 or earlier cannot be rolled back, so it cannot be held; upgrade the remaining nodes"
+        "an upgrade from version 0.3 or earlier cannot be rolled back or held; upgrade the remaining nodes"
     );
     admin.propose(UPGRADE_HELD.put(&true)).await?;
     let after = wait_until(&config, |upgrade| upgrade.held).await?;
@@ -78,7 +78,7 @@ async fn finalize(node: &NodeArgs) -> Result<UpgradeStatus> {
 
 fn upgrade_of(status: &ClusterStatus) -> Result<UpgradeStatus> {
     let upgrade = status.upgrade.clone();
-    upgrade.context("this node's manager is of release 3 or earlier: restart it first")
+    upgrade.context("this node's manager has version 0.3 or earlier: restart it first")
 }
 
 async fn wait_until(config: &NodeConfig, is_done: impl Fn(&UpgradeStatus) -> bool) -> Result<UpgradeStatus> {
