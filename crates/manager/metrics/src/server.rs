@@ -27,6 +27,8 @@ const UNREACHABLE_ADDRESS: &str = "224.0.0.0:0";
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A starting server that makes no progress for this long is restarted. It first replays its write-ahead log.
 const START_STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// The status reports a start that takes longer than this.
+const SLOW_START: Duration = Duration::from_secs(60);
 const INITIAL_RESTART_DELAY: Duration = Duration::from_millis(200);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -168,6 +170,8 @@ impl Metrics {
         self.note_missing_history()?;
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         account.chown(dir).map_err(std::io::Error::other)?;
+        let server_dir = dir.clone();
+        tokio::task::spawn_blocking(move || crate::series_index::remove_damaged(&server_dir)).await??;
         // InfluxDB needs no network, so it runs in its own network namespace where possible.
         let is_isolated = match run_probe("unshare", &["--net", "true"]).await {
             Err(error) if error.kind() == std::io::ErrorKind::TimedOut => return Err(error),
@@ -219,10 +223,18 @@ impl Metrics {
         tokio::select! {
             initialized = self.initialize_server(process) => initialized?,
             reason = self.wait_for_exit(&mut child) => return Err(reason),
+            never = self.report_slow_start() => match never {},
         }
         self.starts.record_ready();
         self.influx.state.send_replace(ServerState::Running);
         Ok(Server { child, process })
+    }
+
+    async fn report_slow_start(&self) -> std::convert::Infallible {
+        tokio::time::sleep(SLOW_START).await;
+        let reason = format!("InfluxDB has been starting for over {} s", SLOW_START.as_secs());
+        self.influx.state.send_replace(ServerState::Failed(reason));
+        std::future::pending().await
     }
 
     async fn initialize_server(&self, process: Process) -> Result<(), String> {

@@ -127,6 +127,24 @@ async fn a_new_node_receives_the_metric_history_and_plots_it() {
     check_plots(&test, &hosts);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; it needs a complete node"]
+async fn metrics_survive_a_power_cut_that_zeroes_the_series_index() {
+    let test = TestCluster::one().await;
+    let api = test.api(1);
+    wait_for("InfluxDB", TIMEOUT, || query(&api, "_managers", "SHOW MEASUREMENTS")).await;
+    write_points(&test, "earlier value=7");
+    test.stop(1).await;
+    for database in test.cluster.node(1).data_dir.join("influxdb/data").read_dir().unwrap() {
+        std::fs::write(database.unwrap().path().join("_series/03/0000"), [0; 4096]).unwrap();
+    }
+
+    test.cluster.start(1).await.unwrap();
+    let read = || query(&api, "_managers", "SELECT value FROM earlier");
+    let series = wait_for("the restarted InfluxDB", TIMEOUT, read).await;
+    assert_eq!(series[0]["values"][0][1].as_f64(), Some(7.0), "{series}");
+}
+
 fn check_history_needs_a_member(test: &TestCluster) {
     let url = format!("https://{}:53333/metric-history", test.cluster.node(1).address);
     let mut curl = Command::new("curl");

@@ -1,0 +1,46 @@
+//! Removes the damaged series indexes of a stopped InfluxDB, which rebuilds them from its points when it starts.
+//!
+//! InfluxDB 1.6 does not sync these files, so a power cut can zero them. The server then deadlocks during its start,
+//! and logs nothing.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+const SEGMENT_MAGIC: &[u8] = b"SSEG";
+const HASH_INDEX_MAGIC: &[u8] = b"SIDX";
+
+/// Removes each database's index if one of its files lacks its header. This function blocks.
+pub(crate) fn remove_damaged(server_dir: &Path) -> io::Result<()> {
+    for database in entries(&server_dir.join("data"))? {
+        let index = database.join("_series");
+        if is_damaged(&index)? {
+            tracing::warn!(path = %index.display(), "found a damaged series index; InfluxDB will rebuild it");
+            conclave_runtime::remove_tree(&index)?;
+        }
+    }
+    Ok(())
+}
+
+fn is_damaged(index: &Path) -> io::Result<bool> {
+    for partition in entries(index)? {
+        // A file with an extension is temporary, and the server ignores it.
+        for file in entries(&partition)?.iter().filter(|file| file.extension().is_none()) {
+            let mut magic = Vec::new();
+            File::open(file)?.take(4).read_to_end(&mut magic)?;
+            if magic != SEGMENT_MAGIC && magic != HASH_INDEX_MAGIC {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// Lists a directory. A missing one, a file and a symbolic link have no entries.
+fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    match dir.symlink_metadata() {
+        Ok(metadata) if metadata.is_dir() => dir.read_dir()?.map(|entry| Ok(entry?.path())).collect(),
+        Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Err(error),
+        _ => Ok(Vec::new()),
+    }
+}
