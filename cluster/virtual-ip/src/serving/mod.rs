@@ -39,8 +39,26 @@ pub struct Endpoint {
 pub enum Protocol {
     /// The manager serves these routes. A planned move waits for their requests.
     Https(ConnectionServer, Router),
-    /// The manager relays connections to the same port of this local address. A move closes them.
-    Relay(IpAddr),
+    /// The manager relays connections to a local server on the same port. A move closes them.
+    Relay {
+        target: IpAddr,
+        /// All addresses on which the server listens when it runs.
+        server_addresses: Vec<IpAddr>,
+    },
+}
+
+impl Protocol {
+    /// Returns whether the server's own listener covers `address`. A relay would then take the port from a server that
+    /// starts later.
+    fn is_served_directly(&self, address: IpAddr) -> bool {
+        let Self::Relay { server_addresses, .. } = self else {
+            return false;
+        };
+        server_addresses.iter().any(|listener| {
+            let has_family = listener.is_ipv6() || address.is_ipv4();
+            listener.is_unspecified() && has_family
+        })
+    }
 }
 
 /// The time at which each open HTTPS connection was accepted, in that order.
@@ -63,10 +81,13 @@ impl Listeners {
             stop: ShutdownTrigger::new(),
         };
         for endpoint in endpoints {
+            if endpoint.protocol.is_served_directly(address) {
+                continue;
+            }
             let address = SocketAddr::new(address, endpoint.port);
-            let is_relay = matches!(endpoint.protocol, Protocol::Relay(_));
+            let is_relay = matches!(endpoint.protocol, Protocol::Relay { .. });
             match listeners.listen(address, endpoint) {
-                // The server behind the relay already listens on all addresses, or may not use its port either.
+                // The server behind the relay cannot use its port either, and reports that.
                 Err(error) if is_relay && matches!(error.kind(), AddrInUse | PermissionDenied) => {}
                 result => result.map_err(VirtualIpError::system(format!("listen on {address}")))?,
             }
@@ -142,7 +163,7 @@ impl Port {
             Protocol::Https(server, router) => {
                 https::serve(server, router.clone(), stream, from, self.is_draining.clone()).await
             }
-            Protocol::Relay(target) => {
+            Protocol::Relay { target, .. } => {
                 drop(entry);
                 let _permit = self.relay_permits.try_acquire().map_err(io::Error::other)?;
                 let mut server = dial(&target.to_string(), self.endpoint.port).await?;
@@ -183,5 +204,30 @@ impl OpenConnection {
 impl Drop for OpenConnection {
     fn drop(&mut self) {
         self.open.lock().remove(&self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_relay_takes_the_port_of_a_server_that_listens_on_all_addresses() {
+        for (listener, virtual_ip, expected) in [
+            ("::", "192.0.2.9", true),
+            ("::", "2001:db8::9", true),
+            ("0.0.0.0", "192.0.2.9", true),
+            ("0.0.0.0", "2001:db8::9", false),
+            ("192.0.2.1", "192.0.2.9", false),
+        ] {
+            let target = listener.parse().unwrap();
+            let server_addresses = vec![target];
+            let relay = Protocol::Relay {
+                target,
+                server_addresses,
+            };
+            let is_direct = relay.is_served_directly(virtual_ip.parse().unwrap());
+            assert_eq!(is_direct, expected, "{listener} and {virtual_ip}");
+        }
     }
 }

@@ -28,10 +28,16 @@ pub(super) fn https_endpoint(tasks: &Tasks, port: u16, tls: &ServerTls, router: 
 /// Starts the virtual IP with the HTTPS `endpoints`, the broker and the redirect from HTTP.
 pub(super) fn start(startup: &Startup<'_>, virtual_ip: &VirtualIp, mut endpoints: Vec<Endpoint>) {
     let config = startup.config;
-    for port in [Some(config.ports.broker), config.ports.redirect].into_iter().flatten() {
+    let target = config.listen_address();
+    let mut servers = vec![(config.ports.broker, config.agent_listen_addresses())];
+    servers.extend(config.ports.redirect.map(|port| (port, vec![target])));
+    for (port, server_addresses) in servers {
         endpoints.push(Endpoint {
             port,
-            protocol: Protocol::Relay(config.listen_address()),
+            protocol: Protocol::Relay {
+                target,
+                server_addresses,
+            },
             tasks: startup.tasks.services.clone(),
         });
     }
