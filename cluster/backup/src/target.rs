@@ -276,7 +276,7 @@ impl BackupTarget {
             (Some(wrapped), Some(passphrase)) => Some(self.unwrap_key(wrapped, passphrase).await?),
             (Some(_), None) => return Err(self.unusable("it is encrypted: set backup.passphrase_file".into())),
         };
-        let storage = self.storage.requiring(TARGET_FILE);
+        let storage = self.storage.requiring(&file.id);
         Ok(BackupRepository::new(storage, Some(file.id), key, passphrase))
     }
 

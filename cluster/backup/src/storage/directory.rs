@@ -17,7 +17,8 @@ use conclave_runtime::{DetachedCall, DetachedThreads};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::{Object, Store, StoreError, is_system_id, transfer_time};
+use super::{Object, Store, StoreError, TargetIdentity, is_system_id, transfer_time};
+use crate::target::TARGET_FILE;
 
 /// A call fails when it has made no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -28,8 +29,7 @@ const TEMPORARY_SEPARATOR: char = '#';
 #[derive(Debug, Clone)]
 pub(super) struct DirectoryStore {
     root: PathBuf,
-    /// A file without which the root is only an empty mount point.
-    required_file: Option<&'static str>,
+    identity: Option<TargetIdentity>,
     threads: DetachedThreads,
 }
 
@@ -37,7 +37,7 @@ impl DirectoryStore {
     pub(super) fn new(root: PathBuf) -> Self {
         Self {
             root,
-            required_file: None,
+            identity: None,
             threads: DetachedThreads::default(),
         }
     }
@@ -49,17 +49,19 @@ impl DirectoryStore {
         work: impl FnOnce(&Path, &DetachedCall) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let root = self.root.clone();
-        let required_file = self.required_file;
+        let identity = self.identity.clone();
         let in_root = move |call: &DetachedCall| {
-            let directory = match (File::open(&root), required_file) {
-                (Err(error), Some(file)) if error.kind() == ErrorKind::NotFound => return Err(not_mounted(file)),
-                (opened, _) => opened?,
-            };
-            let pinned = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
-            if let Some(file) = required_file
-                && !pinned.join(file).try_exists()?
+            let opened = File::open(&root);
+            if let (Err(error), Some(identity)) = (&opened, &identity)
+                && error.kind() == ErrorKind::NotFound
             {
-                return Err(not_mounted(file));
+                identity.check(None)?;
+            }
+            let directory = opened?;
+            let pinned = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
+            if let Some(identity) = &identity {
+                let file = unless_missing(std::fs::read(pinned.join(TARGET_FILE)))?;
+                identity.check(file.as_deref())?;
             }
             work(&pinned, call)
         };
@@ -134,17 +136,12 @@ impl Store for DirectoryStore {
         Ok(self.threads.run(STALL_TIMEOUT, move |_| make_private(&root)).await?)
     }
 
-    fn requiring(&self, file: &'static str) -> Option<Arc<dyn Store>> {
-        let required_file = Some(file);
+    fn requiring(&self, identity: &TargetIdentity) -> Option<Arc<dyn Store>> {
         Some(Arc::new(Self {
-            required_file,
+            identity: Some(identity.clone()),
             ..self.clone()
         }))
     }
-}
-
-fn not_mounted(file: &str) -> io::Error {
-    io::Error::other(format!("the directory has no {file}: check that its share is mounted"))
 }
 
 fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {

@@ -2,6 +2,7 @@
 
 mod directory;
 mod features;
+mod identity;
 mod s3;
 mod s3_credentials;
 mod s3_http;
@@ -14,7 +15,9 @@ use bytes::Bytes;
 use conclave_config::BackupSection;
 
 use crate::BackupError;
+use crate::target::TARGET_FILE;
 pub use features::MissingFeature;
+use identity::TargetIdentity;
 
 /// The slowest transfer of one object that does not time out.
 const MIN_BYTES_PER_SECOND: u64 = 8 << 10;
@@ -46,8 +49,8 @@ trait Store: std::fmt::Debug + Send + Sync {
     async fn databases(&self) -> Result<Vec<String>, StoreError>;
     /// Prepares a new target, and removes other accounts' access to an existing one.
     async fn prepare(&self) -> Result<(), StoreError>;
-    /// Returns a store whose operations fail while the target's ID file is absent, if that can happen suddenly.
-    fn requiring(&self, file: &'static str) -> Option<Arc<dyn Store>>;
+    /// Returns a store that checks the target's ID within each operation, if this kind of store can do that.
+    fn requiring(&self, identity: &TargetIdentity) -> Option<Arc<dyn Store>>;
 }
 
 /// The storage of one target. Cheap to clone.
@@ -55,6 +58,8 @@ trait Store: std::fmt::Debug + Send + Sync {
 pub(crate) struct Storage {
     store: Arc<dyn Store>,
     location: Arc<str>,
+    /// The ID to check with a separate request before each change.
+    identity: Option<TargetIdentity>,
 }
 
 impl Storage {
@@ -74,7 +79,11 @@ impl Storage {
             None => return Err(invalid("it is neither an absolute path nor s3://bucket/prefix".into())),
         };
         let location = target.into();
-        Ok(Self { store, location })
+        Ok(Self {
+            store,
+            location,
+            identity: None,
+        })
     }
 
     /// Returns the location as it was configured.
@@ -82,11 +91,24 @@ impl Storage {
         &self.location
     }
 
-    /// Returns a storage that does not use an empty mount point in place of the share that has `file`.
-    pub(crate) fn requiring(&self, file: &'static str) -> Self {
-        let store = self.store.requiring(file).unwrap_or_else(|| Arc::clone(&self.store));
-        let location = Arc::clone(&self.location);
-        Self { store, location }
+    /// Returns a storage that changes nothing unless the location still has the target `id`.
+    pub(crate) fn requiring(&self, id: &str) -> Self {
+        let identity = TargetIdentity { id: id.to_owned() };
+        let mut storage = self.clone();
+        match self.store.requiring(&identity) {
+            Some(store) => storage.store = store,
+            None => storage.identity = Some(identity),
+        }
+        storage
+    }
+
+    async fn check_identity(&self, action: &str, name: &str) -> Result<(), BackupError> {
+        let Some(identity) = &self.identity else {
+            return Ok(());
+        };
+        let file = self.store.get(TARGET_FILE).await.map_err(self.failed(action, name))?;
+        let checked = identity.check(file.as_deref()).map_err(StoreError::from);
+        checked.map_err(self.failed(action, name))
     }
 
     fn failed(&self, action: &str, name: &str) -> impl FnOnce(StoreError) -> BackupError {
@@ -101,11 +123,13 @@ impl Storage {
 
     /// Writes an object unless it exists. Returns `false` if it exists.
     pub(crate) async fn create(&self, name: &str, content: Bytes) -> Result<bool, BackupError> {
+        self.check_identity("write", name).await?;
         let created = self.store.create(name, content).await;
         created.map_err(self.failed("write", name))
     }
 
     pub(crate) async fn overwrite(&self, name: &str, content: Bytes) -> Result<(), BackupError> {
+        self.check_identity("write", name).await?;
         let written = self.store.overwrite(name, content).await;
         written.map_err(self.failed("write", name))
     }
@@ -115,10 +139,12 @@ impl Storage {
     }
 
     pub(crate) async fn remove(&self, name: &str) -> Result<(), BackupError> {
+        self.check_identity("remove", name).await?;
         self.store.remove(name).await.map_err(self.failed("remove", name))
     }
 
     pub(crate) async fn remove_directory(&self, name: &str) -> Result<(), BackupError> {
+        self.check_identity("remove", name).await?;
         let removed = self.store.remove_directory(name).await;
         removed.map_err(self.failed("remove", name))
     }

@@ -160,7 +160,7 @@ impl Store for S3Store {
         Ok(())
     }
 
-    fn requiring(&self, _: &'static str) -> Option<Arc<dyn Store>> {
+    fn requiring(&self, _: &super::TargetIdentity) -> Option<Arc<dyn Store>> {
         None
     }
 }

@@ -84,6 +84,13 @@ async fn nothing_is_written_to_an_empty_mount_point() {
         .await
         .unwrap();
     assert_fails(fixture.open().await, "it is not the cluster's target");
+    let new_target = tree(&fixture.root);
+    assert_fails(
+        repository.put_history(SYSTEM_ID, 2, Bytes::new()).await,
+        "another target",
+    );
+    assert_fails(repository.claim(SYSTEM_ID, OWNER).await, "another target");
+    assert_eq!(tree(&fixture.root), new_target);
 }
 
 #[tokio::test]
