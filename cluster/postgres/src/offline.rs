@@ -6,7 +6,7 @@ use conclave_runtime::account::Account;
 use conclave_types::Credential;
 
 use crate::DatabaseError;
-use crate::driver::{KEPT_BY_DEFAULT, Layout, Programs};
+use crate::driver::{Layout, Programs, kept_data};
 
 /// The database of a stopped node.
 pub struct StoppedDatabase {
@@ -112,25 +112,24 @@ impl StoppedDatabase {
     /// # Errors
     /// Fails if a file operation fails. The node then does not start, and the call can be retried.
     pub fn replace(&self, data: &Path) -> Result<(), DatabaseError> {
-        self.replace_keeping(data, KEPT_BY_DEFAULT)
+        self.swap(data, kept_data::reusable_name(&self.programs.layout.base))
     }
 
     /// Returns the first of the names `data.old`, `data.old.2` and so on that no kept database has.
     pub fn unused_kept_name(&self) -> String {
-        let mut name = KEPT_BY_DEFAULT.to_owned();
-        let mut number = 1;
-        while self.programs.layout.base.join(&name).exists() {
-            number += 1;
-            name = format!("{KEPT_BY_DEFAULT}.{number}");
-        }
-        name
+        kept_data::unused_name(&self.programs.layout.base)
     }
 
-    /// Like [`Self::replace`], but keeps the old data directory under the name `kept`.
+    /// Like [`Self::replace`], but keeps the old data directory under the name `kept` until the operator deletes it.
     ///
     /// # Errors
     /// The same as [`Self::replace`].
     pub fn replace_keeping(&self, data: &Path, kept: &str) -> Result<(), DatabaseError> {
+        kept_data::protect(&self.programs.layout.data)?;
+        self.swap(data, kept)
+    }
+
+    fn swap(&self, data: &Path, kept: &str) -> Result<(), DatabaseError> {
         let layout = &self.programs.layout;
         self.programs.swap_data_dir(data, kept)?;
         for path in [

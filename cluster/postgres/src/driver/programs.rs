@@ -11,6 +11,7 @@ use conclave_runtime::process::{Process, Signal, detached_command, kill_all};
 use conclave_types::Credential;
 use tokio::process::Command;
 
+use super::kept_data;
 use super::layout::{COPY_PORT, Layout};
 use super::timelines::Timelines;
 use crate::{DatabaseError, SegmentSize};
@@ -20,8 +21,6 @@ const CONTROLDATA_TIMEOUT: Duration = Duration::from_secs(5);
 const INITDB_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// The name under which a replaced data directory is kept until the next replacement.
-pub(crate) const KEPT_BY_DEFAULT: &str = "data.old";
 /// Amount of a program's output that is included in its error.
 const OUTPUT_TAIL_BYTES: usize = 1500;
 
@@ -60,7 +59,7 @@ impl Programs {
         let outcome = run("initdb", command, INITDB_TIMEOUT).await;
         std::fs::remove_file(&password_file).map_err(DatabaseError::file("remove", &password_file))?;
         outcome?;
-        self.swap_data_dir(&staging, KEPT_BY_DEFAULT)
+        self.swap_data_dir(&staging, kept_data::reusable_name(&self.layout.base))
     }
 
     /// Copies the current primary, which runs major version `version`, into a staging directory. See

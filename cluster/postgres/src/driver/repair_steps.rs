@@ -11,7 +11,8 @@ use conclave_status::details::{Repair, RepairReason};
 use futures::future::join_all;
 
 use super::decide::DriverView;
-use super::programs::{KEPT_BY_DEFAULT, ShutdownMode};
+use super::kept_data;
+use super::programs::ShutdownMode;
 use super::repair::{self, Findings};
 use super::session::{CopySource, Session};
 use super::task::DriverTask;
@@ -203,7 +204,7 @@ impl DriverTask {
             RepairReason::LostWrites => lost_writes::new_name(&self.programs.layout),
             RepairReason::UncertainWal => lost_writes::UNCERTAIN.to_owned(),
             _ if self.shared.integrity.needs_rebuild(&state, me) => KEPT_BY_REBUILD.to_owned(),
-            _ => KEPT_BY_DEFAULT.to_owned(),
+            _ => kept_data::reusable_name(&self.programs.layout.base).to_owned(),
         };
         if reason == RepairReason::LostWrites {
             tracing::error!(

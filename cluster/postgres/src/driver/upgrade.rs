@@ -7,8 +7,9 @@ use std::time::Duration;
 use conclave_runtime::process::kill_all;
 use conclave_types::Credential;
 
+use super::kept_data;
 use super::layout::Layout;
-use super::programs::{COPY_TIMEOUT, KEPT_BY_DEFAULT, Programs, ShutdownMode, run};
+use super::programs::{COPY_TIMEOUT, Programs, ShutdownMode, run};
 use super::server_settings::SyncQuorum;
 use super::task::{DriverTask, STOP_TIMEOUT};
 use crate::DatabaseError;
@@ -70,8 +71,8 @@ impl DriverTask {
         let new = self.programs.create_upgraded_copy(version).await?;
         new.move_to_timeline(timeline, &self.programs).await?;
         let evidence = "the cluster elected the node for an operator's upgrade, and pg_upgrade succeeded";
-        self.replace_data_dir(&new.layout.data, KEPT_BY_DEFAULT, evidence)
-            .await?;
+        let kept = kept_data::reusable_name(&self.programs.layout.base);
+        self.replace_data_dir(&new.layout.data, kept, evidence).await?;
         self.programs.remove_upgrade_dir()?;
         self.start(quorum).await?;
         self.programs.analyze().await?;

@@ -33,7 +33,7 @@ pub(super) async fn run(node: &NodeArgs) -> Result<()> {
     node.print_result(
         &json!({"version": version, "milliseconds": elapsed.as_millis() as u64}),
         &format!(
-            "upgraded the database to PostgreSQL {version} in {:.1} s; the old data is in postgres/data.old. \
+            "upgraded the database to PostgreSQL {version} in {:.1} s; the old data is in postgres/data.old*. \
              {text}, and create a new backup",
             elapsed.as_secs_f64()
         ),
