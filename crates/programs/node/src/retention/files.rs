@@ -26,12 +26,26 @@ pub(super) fn expire(data_dir: &Path, periods: &Retention, now: Option<Timestamp
     let Some(now) = now.filter(|_| periods.diagnostics_days > 0) else {
         return Ok(());
     };
+    if keeps_lost_entries(data_dir).with_context(|| format!("list {}", data_dir.display()))? {
+        return Ok(());
+    }
     let cutoff = now - SignedDuration::from_hours(24 * i64::from(periods.diagnostics_days));
     for dir in QUARANTINES.map(|dir| data_dir.join(dir)) {
         let removed = unless_missing(remove_older(&dir, cutoff));
         removed.with_context(|| format!("clean up {}", dir.display()))?;
     }
     Ok(())
+}
+
+/// Returns whether the node keeps Raft entries that the cluster has lost. The quarantine then has the only copy of
+/// acknowledged files.
+fn keeps_lost_entries(data_dir: &Path) -> io::Result<bool> {
+    for entry in data_dir.read_dir()? {
+        if entry?.file_name().to_string_lossy().starts_with("raft.lost-") {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn unless_missing(result: io::Result<()>) -> io::Result<()> {
@@ -100,6 +114,11 @@ mod tests {
         assert!(quarantined.exists() && log.metadata().unwrap().len() == 0);
         expire(dir.path(), &crate::retention::paused(&periods), in_days(8)).unwrap();
         assert!(quarantined.exists(), "the nodes disagree");
+        let lost_entries = dir.path().join("raft.lost-2-40");
+        std::fs::create_dir(&lost_entries).unwrap();
+        expire(dir.path(), &periods, in_days(8)).unwrap();
+        assert!(quarantined.exists(), "the operator has not released the lost entries");
+        std::fs::remove_dir(&lost_entries).unwrap();
         expire(dir.path(), &periods, in_days(8)).unwrap();
         assert!(!quarantined.exists());
     }
