@@ -4,8 +4,10 @@ import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
-from .recovery_points import rehearse
+from .api import Response
+from .lab.node import Node
 from .remedies import make_healthy
 from .report import Violation
 from .user import VERIFY
@@ -50,9 +52,6 @@ def check_round(world: World, since: float) -> None:
         _check_requests(world)
     with work_deadline(world), report.recording("check deployments"):
         _check_deployments(world)
-    while world.saved_points:
-        with report.recording("check recovery point"):
-            rehearse(world, world.saved_points.pop())
 
 
 def _check_requests(world: World) -> None:
@@ -63,9 +62,17 @@ def _check_requests(world: World) -> None:
         responses = [clients.write(node, f"{kind}-{clients.new_value()}") for kind in ("secret", "consul")]
         responses.append(clients.upload(node))
         responses.append(world.cluster.api.rest(node.ip, "GET /secrets/password"))
+        responses.append(_query_metrics(world, node))
         failures += [f"{node.name}: {response}" for response in responses if not response.ok]
     if failures and not poll(lambda: any(at > started for at in world.health.unhealthy_at), timeout=10):
         raise Violation("status", f"requests failed in a healthy cluster: {failures}")
+
+
+def _query_metrics(world: World, node: Node) -> Response:
+    query = partial(world.cluster.api.rest, node.ip, "GET /metrics/query?db=_managers&q=SHOW%20MEASUREMENTS")
+    # The status allows InfluxDB a minute to start.
+    poll(lambda: query().ok, timeout=70)
+    return query()
 
 
 def _check_deployments(world: World) -> None:

@@ -47,7 +47,7 @@ def main(lab: Path, options: Options) -> int:
     log(f"{source} with {options.program}; the logs are in {lab}/logs")
     mount_programs(lab, options)
     report = Report()
-    runner = Runner(World(lab, report, options.external_database), options.keep_going)
+    runner = Runner(World(lab, report, options.external_database), options)
     try:
         with report.recording("run"):
             if options.replay:

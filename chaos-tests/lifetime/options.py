@@ -16,6 +16,7 @@ class Options:
     only: str
     replay: Path | None
     shrink: str | None
+    max_restores: int | None
     keep_going: bool
     external_database: bool
 
@@ -37,6 +38,7 @@ def parse_options(arguments: list[str]) -> Options:
     add("--only", default="", metavar="REGEX", help="draw only the actions and faults with matching names")
     add("--replay", type=_existing_path, metavar="FILE", help="run this step list instead of a seed")
     add("--shrink", metavar="TEXT", help="reduce the replayed list while a finding contains this text")
+    add("--max-restores", type=int, metavar="N", help="restore only N recovery points in each check (default: all)")
     add("--external-database", action="store_true", help="use a PostgreSQL that the cluster does not manage")
     add("--keep-going", action="store_true", help="continue after a finding, unless the cluster does not recover")
     options = Options(**vars(parser.parse_args(arguments)))

@@ -1,8 +1,10 @@
 """Checks that a reported recovery point restores to the model's state at that time."""
 
 import math
+import random
 import shutil
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from functools import partial
 
@@ -29,14 +31,24 @@ def wait_for_recovery_point(world: World, after: float) -> datetime:
     return point
 
 
-def save_recovery_point(world: World) -> None:
+def watch_recovery_points(world: World) -> None:
+    """Polls the status, and saves each new recovery point that the operator has not given up."""
+    target = world.cluster.target
+    with world.saved_points_lock:
+        status = world.cluster.status()
+        if world.external_database or not status or not status.recovery_point:
+            return
+        if target.valid_since == math.inf and status.is_healthy and not world.operator.locked():
+            target.valid_since = time.time()
+        point = status.recovery_point
+        if point.timestamp() > max(target.valid_since, world.last_saved_point):
+            with world.report.recording("copy of a recovery point"):
+                _save(world, point)
+
+
+def _save(world: World, point: datetime) -> None:
     """Copies the target as it is now, so that later archiving cannot make up for a premature report."""
     target = world.cluster.target
-    if target.valid_since == math.inf and (status := world.cluster.status()) and status.is_healthy:
-        target.valid_since = time.time()
-    point = _reported_point(world, target.valid_since)
-    if not point or any(saved.point == point for saved in world.saved_points):
-        raise NoEffect("the status has no new recovery point")
     directory = target.disk / f"copy-{world.clients.new_value()}"
     directory.mkdir()
     shutil.copy(target.passphrase_file, directory / "passphrase")
@@ -46,8 +58,25 @@ def save_recovery_point(world: World) -> None:
             # Objects are never changed in place, so hard links are a copy.
             shell(f"cp -al {source} {directory}/target")
         except RuntimeError as error:
+            shutil.rmtree(directory)
             raise NoEffect(f"the archive removed a file during the copy: {error}") from error
+    if point.timestamp() <= target.valid_since:
+        shutil.rmtree(directory)
+        raise NoEffect("the operator gave up the point during the copy")
     world.saved_points.append(SavedPoint(point, directory))
+    world.last_saved_point = point.timestamp()
+
+
+def check_saved_points(world: World, limit: int | None) -> None:
+    """Restores all saved points, or a sample. The clients pause, so that no new state needs a restore meanwhile."""
+    with world.saved_points_lock, world.clients.paused():
+        shuffled = random.sample(world.saved_points, len(world.saved_points))
+        for saved in shuffled[:limit]:
+            with world.report.recording("check recovery point"):
+                _rehearse(world, saved)
+        for saved in shuffled:
+            shutil.rmtree(saved.directory)
+        world.saved_points.clear()
 
 
 def restore(world: World, node: Node, point: datetime | None, options: str = "") -> None:
@@ -62,7 +91,7 @@ def compare_with_point(world: World, node: Node, point: datetime) -> None:
     world.report.add("restore", [f"at {point}, {difference}" for difference in differences.values()])
 
 
-def rehearse(world: World, saved: SavedPoint) -> None:
+def _rehearse(world: World, saved: SavedPoint) -> None:
     """Restores a point on a separate machine, and uninstalls there what was installed at that time."""
     node = world.rehearsal
     backup = {"target": str(saved.directory / "target"), "passphrase_file": str(saved.directory / "passphrase")}
@@ -78,14 +107,13 @@ def rehearse(world: World, saved: SavedPoint) -> None:
             raise Violation("destruction", f"a restored copy used the cloud without a request: {requests}")
         world.cluster.run(node, "backup hold cancel --all")
         point = saved.point.timestamp()
-        for deployment in world.user.deployments:
-            was_stable = any(period.start < point < period.end for period in deployment.stable)
-            # The copy cannot reach the hosts.
-            if was_stable and deployment.blueprint != "fleet":
-                _uninstall_copy(world, deployment, point)
+        stable = [item for item in world.user.deployments if item.was_stable_at(point)]
+        # The copy cannot reach the hosts.
+        removable = [deployment for deployment in stable if deployment.blueprint != "fleet"]
+        with ThreadPoolExecutor() as executor:
+            list(executor.map(lambda deployment: _uninstall_copy(world, deployment, point), removable))
     finally:
         node.wipe()
-        shutil.rmtree(saved.directory)
 
 
 def _uninstall_copy(world: World, deployment: Deployment, point: float) -> None:

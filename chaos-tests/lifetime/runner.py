@@ -11,8 +11,9 @@ from .checks import check_round, work_deadline
 from .lab.network import HUB
 from .lab.services import VAULT_PORT
 from .model.health import DETECTION_SECONDS
+from .options import Options
 from .plan import CHECK, Step, format_steps
-from .recovery_points import rehearse, save_recovery_point, wait_for_recovery_point
+from .recovery_points import check_saved_points, wait_for_recovery_point, watch_recovery_points
 from .remedies import make_healthy
 from .report import Violation, log
 from .steps.registry import DEFINITIONS, FUNCTIONS, Context, Kind
@@ -24,10 +25,10 @@ WARNING_SECONDS = 660
 
 
 class Runner:
-    def __init__(self, world: World, keep_going: bool) -> None:
+    def __init__(self, world: World, options: Options) -> None:
         self.world = world
         self._report = world.report
-        self._keep_going = keep_going
+        self._options = options
         self._round: list[Step] = []
         self._round_start = time.time()
         self._reported_violations = 0
@@ -37,7 +38,7 @@ class Runner:
         self._set_up()
         usage_at_start = [leaks.measure(node) for node in self.world.cluster.members]
         for step in steps:
-            if time.time() > deadline or (self._report.violations and not self._keep_going):
+            if time.time() > deadline or (self._report.violations and not self._options.keep_going):
                 break
             self._dispatch(step)
         if self._round:
@@ -45,10 +46,12 @@ class Runner:
         # A violation can leave deployments behind, which the last checks would report again.
         if self._report.violations:
             return
-        with self._report.recording("check recovery point"):
+        with self._report.recording("check last recovery point"):
             wait_for_recovery_point(self.world, self._round_start)
-            save_recovery_point(self.world)
-            rehearse(self.world, self.world.saved_points.pop())
+            watch_recovery_points(self.world)
+            check_saved_points(self.world, self._options.max_restores)
+        # The model does not record the following deletions.
+        self.world.last_saved_point = math.inf
         with self.world.clients.paused(), self._report.recording("check resource usage"):
             leaks.delete_everything(self.world)
             leaks.check_usage(self.world, usage_at_start)
@@ -75,6 +78,8 @@ class Runner:
             world.user.upload("child", "app")
         make_healthy(world.cluster)
         self._report.repeat(3, world.cluster.status)
+        # This task waits while the target hangs.
+        self._report.repeat(5, partial(watch_recovery_points, world))
         for node in world.cluster.machines:
             self._report.repeat(2, partial(world.clients.send_requests, node))
 
@@ -87,6 +92,7 @@ class Runner:
         if step == CHECK:
             log("check")
             check_round(world, self._round_start)
+            check_saved_points(world, self._options.max_restores)
             self.end_round()
             return
         definition = DEFINITIONS[step.name]

@@ -26,6 +26,9 @@ class Deployment:
     # The periods in which it was installed, and no request was changing it.
     stable: list[Period] = field(default_factory=list)
 
+    def was_stable_at(self, instant: float) -> bool:
+        return any(period.start < instant < period.end for period in self.stable)
+
     @property
     def holder_of_resources(self) -> str:
         return f"{self.id}-child" if self.blueprint == "parent" else self.id

@@ -70,6 +70,8 @@ class World:
         self.user = User(self.cluster, self.ledger, self.health)
         self.rehearsal = Node(lab, "rehearsal", network.REHEARSAL)
         self.saved_points: list[SavedPoint] = []
+        self.saved_points_lock = threading.Lock()
+        self.last_saved_point = 0.0
         self.applications = [Slot() for _ in range(7)]
         self.fleet = Slot()
         self.slots = [*self.applications, self.fleet]

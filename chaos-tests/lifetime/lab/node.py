@@ -9,7 +9,7 @@ from typing import Any
 from ..report import Violation, log
 from ..waiting import poll
 from .machine import Machine
-from .system import MOUNT_DISK, Freezer, create_disk, shell
+from .system import MOUNT_DISK, Freezer, create_disk, shell, shut_down_disk
 
 DATA_DIR = "/srv/data"
 MANAGER = r"^\S+/conclave manager$"
@@ -49,6 +49,15 @@ class Node(Machine):
         with self.lock:
             self.thaw_disk()
             super().power_off()
+
+    def cut_power(self) -> None:
+        """Kills all processes, and discards what they have not synced to the disk."""
+        with self.lock:
+            if self.init_pid:
+                for process in self.processes():
+                    process.signal(signal.SIGSTOP)
+                shut_down_disk(Path(f"/proc/{self.init_pid}/root/srv"))
+            self.power_off()
 
     def save_logs(self) -> None:
         self.shell(f"cat {DATA_DIR}/postgres/postgres.log >> {self.log_file.with_suffix('.postgres.log')}")

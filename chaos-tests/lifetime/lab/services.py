@@ -52,7 +52,7 @@ class BackupTarget:
         self.lock = threading.Lock()
         # The operator has given up the recovery points before this time. It is infinite during a reconfiguration.
         self.valid_since = math.inf
-        create_disk(lab / "backups.img")
+        create_disk(lab / "backups.img", inodes=500_000)
         shell(f"mkdir {self.disk}; {MOUNT_DISK} {lab}/backups.img {self.disk}; mkdir {self.path}")
         self.replace_passphrase()
 

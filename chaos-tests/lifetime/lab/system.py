@@ -1,6 +1,8 @@
 """System commands, processes and disk images."""
 
+import fcntl
 import os
+import struct
 import subprocess
 import threading
 from contextlib import suppress
@@ -8,8 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
-# A simulated power cut keeps the page cache, so write barriers would only slow the test down.
+# An image keeps every write that has reached it, so write barriers would only slow the test down.
 MOUNT_DISK = "mount -o loop,noatime,nobarrier,noinit_itable"
+EXT4_IOC_SHUTDOWN = 0x8004587D
+EXT4_GOING_FLAGS_NOLOGFLUSH = 2
 
 
 def shell(script: str) -> str:
@@ -19,9 +23,26 @@ def shell(script: str) -> str:
     return result.stdout
 
 
-def create_disk(image: Path) -> None:
+def create_disk(image: Path, inodes: int = 24_000) -> None:
     image.unlink(missing_ok=True)
-    shell(f"truncate -s 8G {image}; mkfs.ext4 -q -m0 -N 24000 -E lazy_journal_init=1 {image}")
+    shell(f"truncate -s 8G {image}; mkfs.ext4 -q -m0 -N {inodes} -E lazy_journal_init=1 {image}")
+
+
+def _require_lab_disk(device: int) -> None:
+    """Protects the machine's own file systems, which a path leads to while no image is mounted there."""
+    backing_file = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/loop/backing_file")
+    if not backing_file.exists() or "/conclave-lifetime-" not in backing_file.read_text():
+        raise RuntimeError(f"the device {os.major(device)}:{os.minor(device)} is not a disk of the lab")
+
+
+def shut_down_disk(mount_point: Path) -> None:
+    """Stops all I/O of a file system, without writing its page cache or its journal."""
+    descriptor = os.open(mount_point, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        _require_lab_disk(os.fstat(descriptor).st_dev)
+        fcntl.ioctl(descriptor, EXT4_IOC_SHUTDOWN, struct.pack("I", EXT4_GOING_FLAGS_NOLOGFLUSH))
+    finally:
+        os.close(descriptor)
 
 
 class Freezer:
@@ -32,9 +53,7 @@ class Freezer:
         self._lock = threading.RLock()
 
     def freeze(self, mount_point: Path) -> None:
-        # Freezing any other directory would freeze the file system that contains it.
-        if mount_point.stat().st_dev == mount_point.parent.stat().st_dev:
-            raise RuntimeError(f"{mount_point} is not a disk of the lab")
+        _require_lab_disk(mount_point.stat().st_dev)
         with self._lock:
             shell(f"fsfreeze --freeze {mount_point}")
             self._frozen.append(mount_point)

@@ -1,23 +1,14 @@
 """Actions on the backups of a running cluster."""
 
 import math
-import time
 
-from ..recovery_points import save_recovery_point
 from ..report import NoEffect
-from .registry import Context, Definition, Kind, action
-
-
-@Definition(Kind.ACTION, "save-recovery-point", weight=4)
-def save_point(step: Context) -> None:
-    save_recovery_point(step.world)
+from .registry import Context, action
 
 
 def run_pruning(step: Context, arguments: str) -> None:
-    try:
-        step.run(arguments)
-    finally:
-        step.cluster.target.valid_since = max(step.cluster.target.valid_since, time.time())
+    step.cluster.target.valid_since = math.inf
+    step.run(arguments)
 
 
 @action("backup create", weight=2)

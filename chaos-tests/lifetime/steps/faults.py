@@ -125,7 +125,17 @@ def flap_manager(step: Context) -> None:
 
 @fault("power-cut", weight=3, loses_workers=True)
 def power_cut(step: Context) -> None:
-    stall(step, step.node.power_off, step.node.power_on, None)
+    stall(step, step.node.cut_power, step.node.power_on, None)
+
+
+@fault("power-cut-everywhere", weight=2, loses_workers=True, disrupts=True)
+def power_cut_everywhere(step: Context) -> None:
+    nodes = step.random.sample(step.cluster.members, len(step.cluster.members))
+    for node in nodes:
+        node.cut_power()
+    for node in nodes:
+        time.sleep(step.seconds / len(nodes))
+        node.power_on()
 
 
 @fault("fail-disk", loses_workers=True)
