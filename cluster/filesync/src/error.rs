@@ -39,6 +39,8 @@ pub enum FileSyncError {
         wanted: usize,
         /// The last error from a node.
         last: String,
+        /// Whether a node rejected the contents because its disk is full.
+        is_out_of_space: bool,
     },
     /// The write would leave too little free disk space.
     #[error(
@@ -56,6 +58,9 @@ pub enum FileSyncError {
         /// The free space with which the write would succeed, in bytes.
         needed: u64,
     },
+    /// The manager that a worker called has reported a full disk.
+    #[error("{0}")]
+    RemoteDiskFull(String),
     /// The resource directory is not the one that this node wrote to.
     #[error(
         "{path} is not this node's resource directory: check that its disk is mounted. If the directory is lost, \
@@ -97,14 +102,12 @@ pub enum FileSyncError {
 }
 
 impl FileSyncError {
-    /// Returns whether a full disk on any node caused the error. The errors of other nodes arrive only as text.
+    /// Returns whether a full disk on any node caused the error.
     pub fn is_out_of_space(&self) -> bool {
         match self {
-            Self::DiskFull { .. } => true,
+            Self::DiskFull { .. } | Self::RemoteDiskFull(_) => true,
             Self::System { source, .. } => source.kind() == std::io::ErrorKind::StorageFull,
-            Self::TooFewCopies { last: text, .. } | Self::Unavailable(text) => {
-                text.contains("are reserved for the database and Raft") || text.contains("No space left on device")
-            }
+            Self::TooFewCopies { is_out_of_space, .. } => *is_out_of_space,
             _ => false,
         }
     }

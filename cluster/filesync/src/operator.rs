@@ -561,9 +561,8 @@ fn given(expected: Expected) -> Option<proto::Expected> {
 
 fn status_to_error(status: &Status) -> FileSyncError {
     FileSyncError::Remote(match status.code() {
-        tonic::Code::Unavailable
-            if status.message().contains("tcp connect error") || status.message().contains("transport") =>
-        {
+        // Only a status that the transport has created has a source.
+        tonic::Code::Unavailable if std::error::Error::source(status).is_some() => {
             format!("the node is not responding; is it running? ({})", status.message())
         }
         _ => status.message().to_owned(),

@@ -150,9 +150,13 @@ impl ChunkReplicator {
         let complete: Vec<NodeId> = self.targets.drain(..).map(|target| target.node).collect();
         let leases = self.local.finish().await?;
         let mut stored = 1;
+        let mut is_out_of_space = false;
         while stored < self.majority {
             match self.running.join_next().await {
                 Some(Ok(Ok(node))) if complete.contains(&node) => stored += 1,
+                Some(Ok(Err(TransferError::Status(status)))) => {
+                    is_out_of_space |= status.code() == tonic::Code::ResourceExhausted;
+                }
                 Some(_) => {}
                 None => {
                     let last_error = self.last_error.lock().clone();
@@ -161,6 +165,7 @@ impl ChunkReplicator {
                         stored,
                         wanted: majority,
                         last: last_error,
+                        is_out_of_space,
                     });
                 }
             }
@@ -238,6 +243,7 @@ mod tests {
     async fn a_skipped_peer_does_not_count_towards_the_majority() {
         let result = write([(Duration::ZERO, true), (SLOW_PEER_TIMEOUT * 2, false)]).await;
         assert!(matches!(result, Err(FileSyncError::TooFewCopies { stored: 1, .. })));
+        assert!(result.is_err_and(|error| error.is_out_of_space()));
     }
 
     #[tokio::test(start_paused = true)]

@@ -52,9 +52,10 @@ pub(crate) struct ChunkService {
 }
 
 fn error_to_status(error: FileSyncError) -> Status {
-    match error {
-        FileSyncError::DiskFull { .. } => Status::resource_exhausted(error.to_string()),
-        other => Status::internal(other.to_string()),
+    if error.is_out_of_space() {
+        Status::resource_exhausted(error.to_string())
+    } else {
+        Status::internal(error.to_string())
     }
 }
 

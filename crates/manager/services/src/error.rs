@@ -16,6 +16,7 @@ use conclave_schedules::RuleError;
 use conclave_secrets::SecretError;
 use conclave_snapshots::SnapshotError;
 use conclave_store::StoreError;
+use conclave_workdirs::WorkerRequestError;
 
 use crate::ClusterError;
 
@@ -37,6 +38,9 @@ pub struct Error {
     pub is_database_unavailable: bool,
     /// Whether the request was rejected because this node has too many others.
     pub is_overloaded: bool,
+    /// Whether a blueprint imports a plugin that has not been uploaded.
+    #[serde(skip)]
+    pub is_plugin_missing: bool,
 }
 
 impl Error {
@@ -49,6 +53,7 @@ impl Error {
             cause: None,
             is_database_unavailable: false,
             is_overloaded: false,
+            is_plugin_missing: false,
         }
     }
 
@@ -216,6 +221,16 @@ impl From<StoreError> for Error {
                 cause: Some(message),
                 ..Self::internal("the database rejected the manager's query; see the manager's log for details")
             },
+        }
+    }
+}
+
+impl From<WorkerRequestError> for Error {
+    fn from(error: WorkerRequestError) -> Self {
+        match error {
+            WorkerRequestError::OutOfSpace(message) => Self::unavailable(message).with_field("is_out_of_space", true),
+            WorkerRequestError::Unavailable(message) => StoreError::Unavailable(message).into(),
+            WorkerRequestError::Rejected(message) => Self::illegal_action(message),
         }
     }
 }

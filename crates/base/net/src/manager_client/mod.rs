@@ -29,6 +29,9 @@ pub enum ManagerError {
     /// No manager responded.
     #[error("no manager is responding: {0}")]
     Unreachable(String),
+    /// A full disk prevents the request. It is retried like [`Self::Unreachable`].
+    #[error("{0}")]
+    OutOfSpace(String),
     /// A manager responded with an error.
     #[error("the manager rejected the request ({status}): {message}")]
     Rejected {
@@ -113,23 +116,21 @@ impl ManagerClient {
         let stall_timeout = self.options.stall_timeout;
         let mut first_timeout = Some(self.options.first_stall_timeout.min(stall_timeout));
         let round = || self.try_each_manager(request, first_timeout.take().unwrap_or(stall_timeout));
-        retry
-            .run(round, |error| matches!(error, ManagerError::Unreachable(_)))
-            .await
+        retry.run(round, is_retryable).await
     }
 
     async fn try_each_manager(&self, request: &ManagerRequest, first_timeout: Duration) -> Result<Bytes, ManagerError> {
         let mut timeout = first_timeout;
-        let mut last_error = "no address is known".to_owned();
+        let mut last_error = ManagerError::Unreachable("no address is known".into());
         for host in self.access.hosts() {
             match self.send_to(&host, request, timeout).await {
-                Err(ManagerError::Unreachable(reason)) => last_error = reason,
+                Err(error) if is_retryable(&error) => last_error = error,
                 response => return response,
             }
             self.access.deprioritize_host(&host);
             timeout = self.options.stall_timeout;
         }
-        Err(ManagerError::Unreachable(last_error))
+        Err(last_error)
     }
 
     /// Sends a request that must not be repeated to the manager that responded last.
@@ -195,7 +196,13 @@ impl ManagerClient {
         if status < 300 {
             return Ok(body);
         }
-        let message = error_message(status, &body);
+        let ErrorBody {
+            message,
+            is_out_of_space,
+        } = parse_error(status, &body);
+        if is_out_of_space {
+            return Err(ManagerError::OutOfSpace(message));
+        }
         if self.options.retried_statuses.contains(&status) {
             return Err(host_error(host, message));
         }
@@ -230,6 +237,10 @@ impl ManagerClient {
     }
 }
 
+fn is_retryable(error: &ManagerError) -> bool {
+    matches!(error, ManagerError::Unreachable(_) | ManagerError::OutOfSpace(_))
+}
+
 fn host_error(host: &str, reason: String) -> ManagerError {
     ManagerError::Unreachable(format!("{host}: {reason}"))
 }
@@ -237,12 +248,18 @@ fn host_error(host: &str, reason: String) -> ManagerError {
 #[derive(Deserialize)]
 struct ErrorBody {
     message: String,
+    #[serde(default)]
+    is_out_of_space: bool,
 }
 
-fn error_message(status: u16, body: &[u8]) -> String {
-    match serde_json::from_slice(body) {
-        Ok(ErrorBody { message }) => message,
+fn parse_error(status: u16, body: &[u8]) -> ErrorBody {
+    let message = match serde_json::from_slice(body) {
+        Ok(parsed) => return parsed,
         Err(_) if body.is_empty() => format!("it responded with {status}"),
         Err(_) => String::from_utf8_lossy(body).into_owned(),
+    };
+    ErrorBody {
+        message,
+        is_out_of_space: false,
     }
 }

@@ -105,6 +105,17 @@ async fn request_is_retried_until_a_manager_recovers() {
 }
 
 #[tokio::test]
+async fn full_disk_fails_over_and_has_its_own_error() {
+    let body = r#"{"message": "any text", "is_out_of_space": true}"#;
+    let full = || manager((StatusCode::SERVICE_UNAVAILABLE, body));
+    let managers = Managers::start([full(), manager("second")]);
+    assert_eq!(managers.get(Duration::ZERO).await.unwrap(), "second");
+    let managers = Managers::start([full(), full()]);
+    let response = managers.get(Duration::ZERO).await;
+    assert!(matches!(response, Err(ManagerError::OutOfSpace(_))), "{response:?}");
+}
+
+#[tokio::test]
 async fn rejection_and_oversized_response_are_not_retried() {
     let conflict = manager((StatusCode::CONFLICT, r#"{"message": "exists"}"#));
     let mut managers = Managers::start([conflict, manager("ok")]);

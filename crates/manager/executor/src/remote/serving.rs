@@ -7,6 +7,7 @@ use conclave_operations::{OperationServices, Outcome, ServiceError};
 use conclave_store::{AgentRow, InstancePatch, RemoteTask, StoreError};
 use conclave_types::EventRecord;
 use conclave_types::Wagon;
+use conclave_workdirs::WorkerRequestError;
 use serde_json::{Value, json};
 
 use crate::data::DataError;
@@ -33,8 +34,8 @@ impl Executor {
     /// Handles a request with which a management worker stores the files of the operation with this token hash.
     ///
     /// # Errors
-    /// [`StoreError::Unavailable`] if the worker should retry.
-    pub async fn serve_directories(&self, token_hash: String, body: Bytes) -> Result<Bytes, StoreError> {
+    /// The error says whether the worker should retry.
+    pub async fn serve_directories(&self, token_hash: String, body: Bytes) -> Result<Bytes, WorkerRequestError> {
         let options = &self.inner.options;
         let logs = options.logs.clone();
         options.workdirs.serve_worker(token_hash, logs, body).await

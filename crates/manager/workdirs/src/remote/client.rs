@@ -94,13 +94,6 @@ struct CommitAttempt {
     is_manager_silent: bool,
 }
 
-/// Converts the failure of all managers. A full disk arrives with the same status as an outage, but is none.
-fn unavailable(error: &ManagerError) -> FileSyncError {
-    let text = error.to_string();
-    let start = text.find("the disk of ").unwrap_or(0);
-    FileSyncError::Unavailable(text[start..].to_owned())
-}
-
 #[derive(Clone)]
 struct RemoteRepository {
     node: NodeSettings,
@@ -164,7 +157,8 @@ impl RemoteRepository {
         };
         match response {
             Ok(body) => decode(&body),
-            Err(error @ ManagerError::Unreachable(_)) => Err(unavailable(&error)),
+            Err(error @ ManagerError::Unreachable(_)) => Err(FileSyncError::Unavailable(error.to_string())),
+            Err(ManagerError::OutOfSpace(message)) => Err(FileSyncError::RemoteDiskFull(message)),
             Err(error) => Err(FileSyncError::Remote(error.to_string())),
         }
     }

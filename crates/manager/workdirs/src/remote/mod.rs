@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::Result;
 use crate::storage::DeploymentKey;
 pub use client::WorkerFiles;
+pub use server::WorkerRequestError;
 
 #[derive(Serialize, Deserialize)]
 struct Request {

@@ -2,30 +2,44 @@
 
 use bytes::Bytes;
 use conclave_events::EventSink;
-use conclave_store::StoreError;
 use conclave_trees::{ObjectReader, ObjectStore, Repository};
 
 use super::{Action, Request, decode, encode};
-use crate::conclusion::should_wait;
+use crate::conclusion::is_outage;
 use crate::storage::{Storage, StoredDirectories};
 use crate::{Lease, Result, Workdirs};
+
+/// The reason why a worker's request failed.
+#[derive(Debug)]
+pub enum WorkerRequestError {
+    /// The worker should wait for disk space.
+    OutOfSpace(String),
+    /// The worker should retry, possibly with another manager.
+    Unavailable(String),
+    Rejected(String),
+}
 
 impl Workdirs {
     /// Handles a request from the worker of any node, and returns the response's body.
     ///
     /// # Errors
-    /// [`StoreError::Unavailable`] if the worker should retry, possibly with another manager.
+    /// The error says whether the worker should retry.
     pub async fn serve_worker(
         &self,
         token_hash: String,
         logs: EventSink,
         body: Bytes,
-    ) -> std::result::Result<Bytes, StoreError> {
+    ) -> std::result::Result<Bytes, WorkerRequestError> {
         let serving = self.storage.run(move |storage| serve(storage, token_hash, logs, &body));
         let served = serving.await;
-        served.map_err(|error| match should_wait(&error) {
-            true => StoreError::Unavailable(error.to_string()),
-            false => StoreError::Illegal(error.to_string()),
+        served.map_err(|error| {
+            if error.is_out_of_space() {
+                WorkerRequestError::OutOfSpace(error.to_string())
+            } else if is_outage(&error) {
+                WorkerRequestError::Unavailable(error.to_string())
+            } else {
+                WorkerRequestError::Rejected(error.to_string())
+            }
         })
     }
 }
