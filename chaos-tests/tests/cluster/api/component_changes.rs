@@ -45,6 +45,7 @@ fn component(name: &str, blueprint: &str, deployment: &str) -> String {
     )
 }
 
+const ONE_NODE: &str = "node_templates:\n  base: {type: cloudify.nodes.Root}\n";
 const STORED_DATABASE: &str = "id: database, external_resource: true";
 
 async fn data(api: &Api, deployment: &str) -> Value {
@@ -540,4 +541,85 @@ async fn a_change_that_cannot_succeed_leaves_the_child_as_it_was() {
     fail_update(&api, json!({"blueprint_id": "failing"})).await;
     assert_eq!(input(&api, "child", "port").await, 80);
     assert_eq!(data(&api, "child").await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_preview_and_the_operation_choose_the_same_stored_blueprint() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    api.upload("part", DATABASE, &[]).await;
+    api.deploy("shop", ONE_NODE, &[]).await;
+    api.run("shop", "install", json!({})).await;
+    let node = component("database", "id: part, blueprint_archive: part", "id: child");
+    let embedded = blueprint(ONE_NODE);
+    api.upload(
+        "new",
+        &format!("{ONE_NODE}{node}"),
+        &[("part/blueprint.yaml", &embedded)],
+    )
+    .await;
+
+    let started = request_update(&api, "shop", json!({"blueprint_id": "new"})).await;
+    assert_eq!(
+        summary(&started["affected_instances"]),
+        ["add /database", "add child/cache", "add child/db"]
+    );
+    api.succeed(&started["execution_id"]).await;
+    assert!(data(&api, "child").await.is_string());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_preview_defers_only_errors_that_the_update_may_resolve() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    api.deploy("shop", ONE_NODE, &[]).await;
+    let scaled = blueprint(
+        "inputs: {count: {default: 1}, port: {type: integer, default: 1}}
+node_templates:
+  web:
+    type: cloudify.nodes.Root
+    capabilities: {scalable: {properties: {default_instances: {get_input: count}}}}
+",
+    );
+    let importing = "tosca_definitions_version: cloudify_dsl_1_4\nimports: ['plugin:absent']\n";
+    let files = [
+        ("scaled/blueprint.yaml", scaled.as_str()),
+        ("importing/blueprint.yaml", importing),
+    ];
+    let unknown = "count: {get_capability: [absent, count]}";
+    let unknown_and_invalid = format!("{unknown}, port: text");
+    let plugins = "      plugins: {absent: {wagon_path: a.wgn, plugin_yaml_path: a.yaml}}\n";
+    let cases = [
+        ("unknown-input", "scaled", unknown, "", None),
+        ("invalid-input", "scaled", &unknown_and_invalid, "", Some("port")),
+        ("declared-plugin", "importing", "", plugins, None),
+        ("missing-plugin", "importing", "", "", Some("Plugin absent")),
+        (
+            "quoted-placeholder",
+            "scaled",
+            "port: conclave.unknown-input",
+            "",
+            Some("port"),
+        ),
+        (
+            "quoted-remedy",
+            "scaled",
+            "port: cfy plugins upload",
+            plugins,
+            Some("port"),
+        ),
+    ];
+    for (id, archive, inputs, properties, expected_error) in cases {
+        let source = format!("id: part, blueprint_archive: {archive}");
+        let node = component("part", &source, &format!("id: child, inputs: {{{inputs}}}"));
+        api.upload(id, &format!("{ONE_NODE}{node}{properties}"), &files).await;
+        let body = json!({"blueprint_id": id, "preview": true});
+        if let Some(expected) = expected_error {
+            let initiate = "POST /deployment-updates/shop/update/initiate";
+            api.assert_rejected(initiate, body, &["component part", expected]).await;
+        } else {
+            let preview = request_update(&api, "shop", body).await;
+            assert_eq!(summary(&preview["affected_instances"]), ["add /part"], "{id}");
+        }
+    }
 }

@@ -57,6 +57,7 @@ mod workflow_recorder;
 
 pub use assumptions::Assumptions;
 pub use availability::violated_availability_rule;
+pub use conclave_operations::component;
 pub use create::StartExecutionRequest;
 pub use data::{Audience, ChildValue, DataError, DeploymentData, Evaluated, Section};
 pub use error::{StartError, UpdateError};

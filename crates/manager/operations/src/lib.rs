@@ -25,6 +25,7 @@ mod bigint;
 mod bounded_json;
 mod call;
 mod commands;
+pub mod component;
 mod context;
 mod ctx;
 mod ctx_command;
@@ -64,7 +65,7 @@ pub use environment::{Environment, Environments, PluginSpec};
 pub use execution_environment::{ExecutionEnvironmentError, ExecutionEnvironmentOptions, check_scripts_can_run};
 pub use inherited_proxy::without_proxy_credentials;
 pub use lease_guard::LeaseGuard;
-pub use outcome::{ErrorCause, ErrorKind, OperationError, Outcome};
+pub use outcome::{CLOUDIFY_TIMEOUT_MESSAGE, ErrorCause, ErrorKind, OperationError, Outcome};
 pub use python::{PythonOptions, SubmittedOperation, Worker, WorkflowChannels, WorkflowMessage};
 pub use sandbox::{
     HiddenDirectory, Limits, Program, Sandbox, SandboxOptions, Sandboxes, TenantAccounts, cgroups_need_delegation,

@@ -40,11 +40,15 @@ impl Session {
             let parsed = self
                 .run_parser(&reader, root, source, plugins.clone(), urls.clone())
                 .await?;
+            let is_plugin_missing = !plugins.is_empty();
             let has_more_imports = parsed.is_err()
                 && (self.download_imports(&urls, root).await?
                     || catalog == Catalog::Use && Box::pin(self.consult_catalog(&mut plugins)).await?);
             if !has_more_imports {
-                return parsed;
+                return parsed.map_err(|error| Error {
+                    is_plugin_missing,
+                    ..error
+                });
             }
         }
     }

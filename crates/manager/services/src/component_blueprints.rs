@@ -1,5 +1,4 @@
-//! Finds the blueprint that a component's child will have after an update of its parent. The operations choose it by
-//! the same rules (`cloudify_types/_blueprints.py`).
+//! Loads the blueprint that a component's child will have after an update of its parent.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -7,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_executor::component::{BlueprintChoice, ComponentRecord};
 use conclave_model::{BlueprintId, ErrorCode, TenantName};
 use conclave_net::{DownloadLimits, download};
 use conclave_runtime::{TempWorkDir, compute};
@@ -33,14 +33,6 @@ pub(crate) struct BlueprintConfig {
     external_resource: Option<bool>,
     blueprint_archive: Option<String>,
     main_file_name: Option<String>,
-}
-
-/// An entry of the runtime property `_blueprints`: the stored blueprint for one version of the source.
-#[derive(Debug, Deserialize)]
-struct KnownVersion {
-    id: String,
-    declared_id: String,
-    digest: Option<String>,
 }
 
 /// The files of a blueprint. Those of a stored one are unpacked when they are first needed.
@@ -81,12 +73,13 @@ enum Source {
 
 impl Session {
     /// Returns the blueprint that `config` selects under the ID `declared_id`, or `None` if the parent's files are not
-    /// available.
+    /// available. With `may_be_deleted`, the source is used even if its blueprint is stored now.
     pub(crate) async fn child_blueprint(
         &self,
         config: &BlueprintConfig,
         declared_id: &str,
-        runtime_properties: &Value,
+        record: &ComponentRecord,
+        may_be_deleted: bool,
         parent: &BlueprintFiles,
     ) -> Result<Option<ChildBlueprint>> {
         let archive = config.blueprint_archive.as_deref().unwrap_or_default();
@@ -103,25 +96,22 @@ impl Session {
         };
         let main = config.main_file_name.as_deref().filter(|name| !name.is_empty());
         let main = main.unwrap_or("blueprint.yaml");
-        let mut versions = known_versions(runtime_properties);
-        versions.retain(|version| version.declared_id == declared_id);
         let Some(source) = source else {
-            let id = versions.last().map_or(declared_id, |version| &version.id);
+            let id = BlueprintChoice::new(record, declared_id, None).version.id;
             let missing = format!("blueprint_archive: the blueprint has no file or directory {archive}");
-            let stored = self.stored_child_blueprint(id).await;
+            let stored = self.stored_child_blueprint(&id).await;
             return stored.map(Some).map_err(|error| match error.code {
                 ErrorCode::NotFound => Error::bad_request(missing),
                 _ => error,
             });
         };
-        let digest = Some(source.digest(main).await?);
-        let existing = match versions.iter().find(|version| version.digest == digest) {
-            Some(version) => Some(version.id.as_str()),
-            // For a new child, a stored blueprint with the declared ID may be deleted earlier in the update.
-            None => (versions.is_empty() && !runtime_properties.is_null()).then_some(declared_id),
-        };
-        if let Some(id) = existing {
-            match self.stored_child_blueprint(id).await {
+        if may_be_deleted {
+            return self.parse_source(source, main).await.map(Some);
+        }
+        let digest = source.digest(main).await?;
+        let choice = BlueprintChoice::new(record, declared_id, Some(&digest));
+        for version in choice.preferred.into_iter().chain([choice.version]) {
+            match self.stored_child_blueprint(&version.id).await {
                 Err(error) if [ErrorCode::NotFound, ErrorCode::InvalidBlueprint].contains(&error.code) => {}
                 stored => return stored.map(Some),
             }
@@ -202,21 +192,6 @@ async fn unpack_into(tenant: &TenantName, archive: PathBuf, work_dir: Arc<TempWo
     Ok(Directory { root, work_dir })
 }
 
-/// Returns the versions that an instance has used. Cloudify and earlier releases recorded only an ID.
-fn known_versions(runtime_properties: &Value) -> Vec<KnownVersion> {
-    let unversioned = |id: &str| KnownVersion {
-        id: id.to_owned(),
-        declared_id: id.to_owned(),
-        digest: None,
-    };
-    let record = &runtime_properties["blueprint"];
-    let has_source = record["blueprint_archive"]
-        .as_str()
-        .is_some_and(|source| !source.is_empty());
-    let recorded = Vec::deserialize(&runtime_properties["_blueprints"]);
-    recorded.unwrap_or_else(|_| Vec::from_iter(record["id"].as_str().filter(|_| has_source).map(unversioned)))
-}
-
 impl Directory {
     /// Returns a file or directory below this one, unless it is missing or leads outside.
     fn entry(&self, path: &str) -> Option<Self> {
@@ -228,7 +203,7 @@ impl Directory {
 }
 
 impl Source {
-    /// Returns the digest of the main file's name and of the URL or the files.
+    /// Returns the digest of the main file's name and of the URL or the files, as `cloudify_types/_blueprints.py` does.
     async fn digest(&self, main: &str) -> Result<String> {
         let mut parts = vec![main.to_owned()];
         match self {

@@ -6,30 +6,28 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use conclave_blueprint::deployment::{DeploymentRequest, deployment_plan};
-use conclave_blueprint::functions::{EvaluationContext, contains_calls, is_call, redact_secrets};
-use conclave_blueprint::{MemoryBudget, Plan, Text, Value as PlanValue};
-use conclave_executor::Audience;
+use conclave_blueprint::functions::redact_secrets;
+use conclave_blueprint::{BlueprintError, ErrorClass, MemoryBudget, Plan, Text, Value as PlanValue};
+use conclave_executor::component::{ChildAction, ChildFacts, ChildPlan, parse_or_default};
 use conclave_executor::{
-    Assumptions, DataError, DeploymentData, Executor, PlannedComponent, Preview, ReplayableSuffix, preview_creation,
+    Assumptions, Audience, DeploymentData, Executor, PlannedComponent, Preview, ReplayableSuffix, UpdateError,
+    preview_creation,
 };
 use conclave_model::{AffectedInstances, Deployment, DeploymentId, ErrorCode, InstanceAction, JsonObject, StartUpdate};
 use conclave_runtime::compute;
 use conclave_store::{DeploymentInfo, DeploymentRows};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::component_blueprints::{BlueprintConfig, BlueprintFiles, ChildBlueprint};
+use crate::component_blueprints::{BlueprintFiles, ChildBlueprint};
+use crate::component_settings::{Evaluator, Settings, UNKNOWN};
 use crate::{Error, Result, Session};
 
 /// Limits that end the preview of a blueprint that contains itself.
 const MAX_DEPTH: usize = 20;
 const MAX_COMPONENTS: usize = 10_000;
-/// An input whose value is not known yet is planned as a reference to this secret.
-const UNKNOWN: &str = "conclave.unknown-input";
-/// The parts of the names of functions whose result an update of other nodes can change.
-const RUNTIME_FUNCTIONS: [&str; 2] = ["get_attribute", "_capability"];
 
 /// The effect of an update on a deployment and its components.
 #[derive(Default)]
@@ -53,21 +51,10 @@ struct Parent {
     depth: usize,
 }
 
-/// A component's settings, with their functions evaluated.
-struct Settings {
-    blueprint: BlueprintConfig,
-    child_id: DeploymentId,
-    is_adopted: bool,
-    inputs: JsonObject,
-    /// The inputs that cannot be evaluated yet.
-    unknown_inputs: Vec<String>,
-    /// The inputs whose value may change during the update.
-    volatile_inputs: Vec<String>,
-    secret_names: Vec<String>,
-    /// The secrets in which the component stores protected values from attributes.
-    input_secrets: Vec<String>,
-    /// The inputs without references. A child that has one of these values keeps it.
-    plain_inputs: JsonObject,
+/// The new inputs of a child, and the effect on its own instances.
+struct ChildPreview {
+    inputs: Value,
+    preview: Preview,
 }
 
 struct TreeWalk<'s> {
@@ -231,7 +218,7 @@ impl TreeWalk<'_> {
 
     /// Records that a component's child is updated in a way that cannot be predicted.
     fn record_unknown(&mut self, parent: &Parent, component: &PlannedComponent, cause: &str) {
-        if component.runtime_properties.is_null() || self.options.skip_reinstall && self.options.skip_uninstall {
+        if component.record.is_none() || self.options.skip_reinstall && self.options.skip_uninstall {
             return;
         }
         self.found.possibly_affected.push(AffectedInstances {
@@ -244,10 +231,10 @@ impl TreeWalk<'_> {
     }
 
     async fn visit_component(&mut self, parent: &Parent, component: &PlannedComponent) -> Result<()> {
-        if component.runtime_properties.is_null() && !component.is_reinstalled && self.options.skip_install {
+        if component.record.is_none() && !component.is_reinstalled && self.options.skip_install {
             return Ok(());
         }
-        if PlanValue::from(&component.settings["client"]).is_truthy() {
+        if component.settings.has_client() {
             self.record_unknown(parent, component, "it is reached through `client`");
             return Ok(());
         }
@@ -263,14 +250,12 @@ impl TreeWalk<'_> {
             ErrorCode::UnknownSecret,
             ErrorCode::InvalidBlueprint,
         ];
-        let has_plugins = PlanValue::from(&component.settings["plugins"]).is_truthy();
-        let lacks_plugin = error.message.contains("cfy plugins upload");
+        let has_plugin_source = component.settings.has_plugins() || self.session.uploads.get().plugin_catalog.is_some();
         let may_be_provided = is_missing.contains(&error.code) && component.depends_on_install
             || error.code == ErrorCode::UnknownSecret && component.depends_on_change
-            || lacks_plugin && (has_plugins || self.session.uploads.get().plugin_catalog.is_some());
-        let is_speculative = parent.condition.is_some()
-            || error.message.contains(UNKNOWN)
-            || may_be_provided && !component.is_reinstalled && !parent.is_reinstalled;
+            || error.is_plugin_missing && has_plugin_source;
+        let is_speculative =
+            parent.condition.is_some() || may_be_provided && !component.is_reinstalled && !parent.is_reinstalled;
         if !is_speculative || error.status >= 500 {
             return Err(error);
         }
@@ -280,7 +265,8 @@ impl TreeWalk<'_> {
 
     async fn visit_child(&mut self, parent: &Parent, component: &PlannedComponent, settings: &Settings) -> Result<()> {
         let session = self.session;
-        let has_child = settings.is_adopted || component.runtime_properties["deployment"]["id"].is_string();
+        let record = component.record.clone().unwrap_or_default();
+        let has_child = settings.is_adopted || record.child_id().is_some();
         let exists = match session.read::<Deployment>(&settings.child_id).await {
             Ok(_) => true,
             Err(error) if error.code == ErrorCode::NotFound => false,
@@ -289,13 +275,15 @@ impl TreeWalk<'_> {
         if component.is_reinstalled {
             self.check_child_id(component, settings, exists)?;
         }
-        if settings.is_adopted && component.runtime_properties.is_null() {
+        if settings.is_adopted && component.record.is_none() {
             return Ok(());
         }
         let declared_id = settings.blueprint.id.as_deref().filter(|id| !id.is_empty());
         let declared_id = declared_id.unwrap_or(&component.instance_id);
-        let properties = &component.runtime_properties;
-        let blueprint = session.child_blueprint(&settings.blueprint, declared_id, properties, &parent.files);
+        // A component that is uninstalled earlier in the update deletes its blueprints.
+        let may_be_deleted = component.record.is_none() && self.found.affected.iter().any(is_destructive);
+        let blueprint =
+            session.child_blueprint(&settings.blueprint, declared_id, &record, may_be_deleted, &parent.files);
         let Some(ChildBlueprint { plan, files }) = blueprint.await? else {
             self.record_unknown(parent, component, "the parent's blueprint has no archive");
             return Ok(());
@@ -315,44 +303,64 @@ impl TreeWalk<'_> {
         };
         child.secrets.extend(settings.input_secrets.clone());
         if !(exists && has_child) {
-            return self.visit_new_child(child, plan, settings).await;
+            match self.preview_new_child(&child, plan, settings).await? {
+                Some(planned) => self.visit_planned(&mut child, planned).await?,
+                None => self.record_unknown(parent, component, "its inputs are not known yet"),
+            }
+            return Ok(());
         }
-        let rows = session
-            .store
-            .deployment_rows_get(session.tenant()?, &settings.child_id)
-            .await?;
-        child.info = session
-            .store
-            .deployment_info_get(session.tenant()?, &settings.child_id)
-            .await?;
+        self.visit_existing_child(parent, component, settings, child, &plan)
+            .await
+    }
+
+    /// Previews the update that the component's operation will request, first with the values that the inputs have now,
+    /// and then with a change of those that may change.
+    async fn visit_existing_child(
+        &mut self,
+        parent: &Parent,
+        component: &PlannedComponent,
+        settings: &Settings,
+        mut child: Parent,
+        blueprint: &Value,
+    ) -> Result<()> {
+        let session = self.session;
+        let tenant = session.tenant()?;
+        let rows = session.store.deployment_rows_get(tenant, &settings.child_id).await?;
+        child.info = session.store.deployment_info_get(tenant, &settings.child_id).await?;
+        let facts = ChildFacts {
+            record: component.record.clone().unwrap_or_default(),
+            is_adopted: settings.is_adopted,
+            has_client: component.settings.has_client(),
+            has_new_blueprint: child.files.id.as_deref() != Some(&*rows.deployment.blueprint_id),
+            has_new_secrets: component.has_new_secrets,
+            current_inputs: parse_or_default(&rows.deployment.inputs),
+            declared_inputs: settings.inputs.clone(),
+            plain_inputs: settings.plain_inputs.clone(),
+            unknown_inputs: settings.unknown_inputs.clone(),
+        };
+        let plan = ChildPlan::new(&facts);
         let mut parameters = self.options.clone();
-        parameters.inputs = settings.inputs.clone();
-        let has_new_blueprint = child.files.id.as_deref() != Some(&*rows.deployment.blueprint_id);
-        if !settings.is_adopted {
-            parameters.reset_inputs = inputs_to_reset(&rows, component, settings, has_new_blueprint);
+        parameters.inputs = facts.declared_inputs;
+        parameters.reset_inputs = plan.reset_inputs;
+        for name in &plan.kept_inputs {
+            parameters
+                .inputs
+                .insert(name.clone(), facts.current_inputs[name].clone());
         }
-        let current_inputs = rows.deployment.inputs.clone();
-        let is_current = |(name, value): (&String, &Value)| current_inputs.get(name) == Some(value);
-        for (name, value) in settings.plain_inputs.iter().filter(|input| is_current(*input)) {
-            parameters.inputs.insert(name.clone(), value.clone());
-        }
-        let has_same_inputs = parameters.reset_inputs.is_empty() && parameters.inputs.iter().all(is_current);
-        let is_changed = has_new_blueprint || component.has_new_secrets;
-        // The update also resets a secret that was changed by hand.
-        let may_reset_secrets = !settings.secret_names.is_empty();
+        // The operation also updates the child if it finds a secret that was changed by hand.
+        let expects_update = plan.action == ChildAction::Update || !settings.secret_names.is_empty();
         let mut stale_input_error = None;
-        if is_changed || may_reset_secrets || !has_same_inputs {
+        if expects_update || plan.action == ChildAction::UpdateIfInputsDiffer {
             // Until it is known, an input that the child already has keeps its value.
-            let mut placeholders = settings.unknown_inputs.clone();
-            placeholders.retain(|name| current_inputs.get(name).is_none());
-            match plan_child(&child, rows.clone(), &plan, &parameters, &placeholders).await {
-                Ok((inputs, preview)) if is_changed || may_reset_secrets || inputs != current_inputs => {
-                    child.info.inputs = inputs;
-                    self.visit(&child, preview).await?;
+            let mut placeholders = facts.unknown_inputs;
+            placeholders.retain(|name| !facts.current_inputs.contains_key(name));
+            match preview_child_update(&child, rows.clone(), blueprint, &parameters, &placeholders).await {
+                Ok(Some(planned)) if expects_update || planned.inputs != rows.deployment.inputs => {
+                    self.visit_planned(&mut child, planned).await?;
                 }
                 Ok(_) => {}
                 Err(error) if error.status >= 500 => return Err(error),
-                Err(_) if !is_changed && has_same_inputs => {}
+                Err(_) if plan.action == ChildAction::Keep => {}
                 Err(error) if settings.volatile_inputs.is_empty() => return Err(error),
                 Err(error) => stale_input_error = Some(error),
             }
@@ -362,23 +370,25 @@ impl TreeWalk<'_> {
         }
         let names = settings.volatile_inputs.join(", ");
         child.condition = Some(format!("If the input {names} of {} changes.", settings.child_id));
-        match plan_child(&child, rows, &plan, &parameters, &settings.volatile_inputs).await {
-            Ok((inputs, preview)) => {
-                child.info.inputs = inputs;
-                self.visit(&child, preview).await
-            }
+        match preview_child_update(&child, rows, blueprint, &parameters, &settings.volatile_inputs).await {
+            Ok(Some(planned)) => self.visit_planned(&mut child, planned).await,
             Err(error) if error.status >= 500 => Err(error),
-            Err(_) => {
+            Ok(None) | Err(_) => {
                 self.record_unknown(parent, component, &format!("its input {names} is not known yet"));
                 stale_input_error.map_or(Ok(()), Err)
             }
         }
     }
 
+    async fn visit_planned(&mut self, child: &mut Parent, planned: ChildPreview) -> Result<()> {
+        child.info.inputs = planned.inputs;
+        self.visit(child, planned.preview).await
+    }
+
     /// Rejects a reinstall that would remove the old child, and then fail to create or adopt the new one.
     fn check_child_id(&self, component: &PlannedComponent, settings: &Settings, exists: bool) -> Result<()> {
         let id = &settings.child_id;
-        let has_suffix = &component.settings["resource_config"]["deployment"]["auto_inc_suffix"];
+        let has_suffix = component.settings.deployment().has_suffix();
         let mut removed = self.found.affected.iter().filter(|group| is_destructive(group));
         let becomes_free = component.former_child.as_deref() == Some(id.as_str())
             || removed.any(|group| group.deployment_id.as_deref() == Some(id));
@@ -386,17 +396,23 @@ impl TreeWalk<'_> {
             (true, false) => Err(Error::bad_request(format!(
                 "deployment {id} does not exist, and external_resource is set"
             ))),
-            (false, true) if !becomes_free && !PlanValue::from(has_suffix).is_truthy() => {
+            (false, true) if !becomes_free && !has_suffix => {
                 Err(Error::bad_request(format!("deployment {id} already exists")))
             }
             _ => Ok(()),
         }
     }
 
-    async fn visit_new_child(&mut self, mut child: Parent, mut declared: Value, settings: &Settings) -> Result<()> {
+    /// Returns `None` if planning needs the value of an input that is not known yet.
+    async fn preview_new_child(
+        &self,
+        child: &Parent,
+        declared: Value,
+        settings: &Settings,
+    ) -> Result<Option<ChildPreview>> {
         let mut inputs = settings.inputs.clone();
         let unknown = [&settings.unknown_inputs[..], &settings.volatile_inputs].concat();
-        insert_placeholders(&mut declared, &mut inputs, &unknown);
+        let declared = insert_placeholders(declared, &mut inputs, &unknown)?;
         let secrets = child.secrets.clone();
         let budget = Arc::clone(&self.budget);
         let planning = compute(move || {
@@ -411,14 +427,16 @@ impl TreeWalk<'_> {
                 taken_ids: Vec::new(),
             };
             let assumptions = Assumptions::new(&declared, &secrets).for_component(true);
-            let planned = deployment_plan(&declared, &request, &assumptions, &mut ReplayableSuffix::default())?;
+            let planned = match deployment_plan(&declared, &request, &assumptions, &mut ReplayableSuffix::default()) {
+                Err(error) if may_be_caused_by_placeholder(&error, &unknown) => return Ok(None),
+                planned => planned?,
+            };
             budget.charge(1, planned.memory_bytes)?;
             let inputs = PlanValue::from(planned.plan.inputs.clone()).to_json();
-            Ok::<_, Error>((inputs, preview_creation(&planned.plan, &planned.instances)))
+            let preview = preview_creation(&planned.plan, &planned.instances);
+            Ok::<_, Error>(Some(ChildPreview { inputs, preview }))
         });
-        let (inputs, preview) = planning.await??;
-        child.info.inputs = inputs;
-        self.visit(&child, preview).await
+        planning.await?
     }
 
     /// Returns a component's settings, or `None` if its blueprint or ID cannot be evaluated yet.
@@ -431,182 +449,68 @@ impl TreeWalk<'_> {
             parent.info.clone(),
             Audience::Manager,
         );
-        let mut evaluator = Evaluator {
-            data,
-            context: EvaluationContext {
-                self_id: Some(component.instance_id.clone()),
-                self_node: Some(component.node_id.clone()),
-                ..EvaluationContext::default()
-            },
-            secret_values: &mut self.secret_values,
-            input_secrets: Vec::new(),
-        };
-        let config = evaluator.outermost(&component.settings["resource_config"]).await?;
-        let deployment = evaluator.outermost(&config["deployment"]).await?;
-        let declared_inputs = match evaluator.inputs_with_references(&component.settings).await? {
-            Some(inputs) => inputs,
-            None => evaluator.outermost(&deployment["inputs"]).await?,
-        };
-        let secrets = evaluator.outermost(&component.settings["secrets"]).await?;
-        let identity = json!([config["blueprint"], deployment["id"], deployment["external_resource"]]);
-        // An error may quote these values, so the secrets in their attributes must be known.
-        evaluator.child_input(&identity).await?;
-        let Some(identity) = evaluator.value(&identity).await? else {
-            return Ok(None);
-        };
-        let is_known = !deployment.is_null() && (declared_inputs.is_object() || deployment["inputs"].is_null());
-        let (true, Ok(blueprint)) = (is_known, BlueprintConfig::deserialize(&identity[0])) else {
-            return Ok(None);
-        };
-        if blueprint.id.is_none() && !config["blueprint"]["id"].is_null() {
-            return Ok(None);
-        }
-        let created_id = component.runtime_properties["deployment"]["id"].as_str();
-        let declared_id = identity[1].as_str().filter(|id| !id.is_empty());
-        let mut settings = Settings {
-            blueprint,
-            child_id: created_id.or(declared_id).unwrap_or(&component.instance_id).into(),
-            is_adopted: identity[2] == true,
-            inputs: JsonObject::default(),
-            unknown_inputs: Vec::new(),
-            volatile_inputs: Vec::new(),
-            input_secrets: Vec::new(),
-            plain_inputs: JsonObject::default(),
-            secret_names: secrets
-                .as_object()
-                .into_iter()
-                .flat_map(|all| all.keys().cloned())
-                .collect(),
-        };
-        for (name, declared) in declared_inputs.as_object().into_iter().flatten() {
-            let text = declared.to_string();
-            let is_volatile = text.contains(UNKNOWN)
-                || component.depends_on_change && RUNTIME_FUNCTIONS.iter().any(|part| text.contains(part))
-                || parent.has_new_secrets && text.contains("get_secret");
-            if let Some(plain) = evaluator.value(declared).await?.filter(|plain| !plain.is_null()) {
-                settings.plain_inputs.insert(name.clone(), plain);
-            }
-            match evaluator.child_input(declared).await? {
-                Some(value) if !(value.is_null() && is_volatile) => {
-                    settings.inputs.insert(name.clone(), value);
-                    settings.volatile_inputs.extend(is_volatile.then(|| name.clone()));
-                }
-                _ => {
-                    settings.unknown_inputs.push(name.clone());
-                    settings.volatile_inputs.push(name.clone());
-                }
-            }
-        }
-        settings.input_secrets = evaluator.input_secrets;
-        Ok(Some(settings))
+        let evaluator = Evaluator::new(data, component, &mut self.secret_values);
+        evaluator.settings(component, parent.has_new_secrets).await
     }
 }
 
-/// Evaluates functions with what a deployment has now, and with its new inputs.
-struct Evaluator<'w> {
-    data: DeploymentData,
-    context: EvaluationContext,
-    secret_values: &'w mut Vec<Text>,
-    input_secrets: Vec<String>,
+/// The plan of a blueprint, of which only the schemas of the inputs are parsed.
+#[derive(Serialize, Deserialize)]
+struct PlanWithInputs {
+    #[serde(default)]
+    inputs: JsonObject,
+    #[serde(flatten)]
+    other_sections: JsonObject,
 }
 
-impl Evaluator<'_> {
-    /// Returns `None` if a function needs something that does not exist yet.
-    async fn value(&mut self, value: &Value) -> Result<Option<Value>> {
-        if !contains_calls(&PlanValue::from(value)) {
-            return Ok(Some(value.clone()));
-        }
-        match self.data.evaluate_with_secrets(value, &self.context).await {
-            Ok(evaluated) => {
-                self.secret_values.extend(evaluated.secrets);
-                Ok(Some(evaluated.value))
-            }
-            Err(DataError::Value(_)) => Ok(None),
-            Err(DataError::Store(error)) => Err(error.into()),
-        }
+/// Gives inputs a value that differs from every other, and returns the plan without their types and constraints.
+fn insert_placeholders(declared: Value, inputs: &mut JsonObject, names: &[String]) -> Result<Value> {
+    if names.is_empty() {
+        return Ok(declared);
     }
-
-    /// Like [`Self::value`], with references in place of private and hidden secrets, as a child receives them.
-    async fn child_input(&mut self, value: &Value) -> Result<Option<Value>> {
-        if self.value(value).await?.is_none() {
-            return Ok(None);
-        }
-        let evaluated = self.data.evaluate_for_child(value, &self.context).await?;
-        for (name, text) in evaluated.secrets {
-            self.input_secrets.push(name);
-            self.secret_values.push(text.into());
-        }
-        Ok(Some(evaluated.value))
-    }
-
-    /// Returns a component's declared inputs without the values of secrets, unless the inputs as a whole are one.
-    async fn inputs_with_references(&mut self, settings: &Value) -> Result<Option<Value>> {
-        let mut current = settings.clone();
-        for key in ["resource_config", "deployment", "inputs"] {
-            current = current[key].clone();
-            if is_call(&PlanValue::from(&current)) {
-                current = self.child_input(&current).await?.unwrap_or_default();
-            }
-        }
-        let is_resolved = current.is_object() && !is_call(&PlanValue::from(&current));
-        Ok(is_resolved.then_some(current))
-    }
-
-    /// Evaluates a value only if it is itself a function. Returns null if that is not possible yet.
-    async fn outermost(&mut self, value: &Value) -> Result<Value> {
-        match is_call(&PlanValue::from(value)) {
-            true => Ok(self.value(value).await?.unwrap_or_default()),
-            false => Ok(value.clone()),
-        }
-    }
-}
-
-/// Returns the child's inputs that go back to their defaults: those that the component no longer sets, and with a new
-/// blueprint all that it does not set.
-fn inputs_to_reset(
-    rows: &DeploymentRows,
-    component: &PlannedComponent,
-    settings: &Settings,
-    has_new_blueprint: bool,
-) -> Vec<String> {
-    let formerly_set = Vec::<String>::deserialize(&component.runtime_properties["_declared"]["inputs"]);
-    let formerly_set = formerly_set.unwrap_or_default();
-    let current = rows
-        .deployment
-        .inputs
-        .as_object()
-        .into_iter()
-        .flat_map(|all| all.keys());
-    let unset = current.filter(|name| !settings.inputs.contains_key(*name) && !settings.unknown_inputs.contains(name));
-    unset
-        .filter(|name| has_new_blueprint || formerly_set.contains(name))
-        .cloned()
-        .collect()
-}
-
-/// Gives inputs a value that differs from every other, and removes their types and constraints from the plan.
-fn insert_placeholders(declared: &mut Value, inputs: &mut JsonObject, names: &[String]) {
+    let mut plan: PlanWithInputs = serde_json::from_value(declared)?;
     for name in names {
-        if let Some(schema) = declared.get_mut("inputs").and_then(|schemas| schemas.get_mut(name)) {
+        if let Some(schema) = plan.inputs.get_mut(name) {
             *schema = json!({});
         }
         inputs.insert(name.clone(), json!({"get_secret": UNKNOWN}));
     }
+    Ok(serde_json::to_value(plan)?)
 }
 
-/// Plans the update of a child, and returns its new inputs and its preview.
-async fn plan_child(
+/// Returns whether planning may succeed with the real values. The inputs themselves are validated first, so a missing,
+/// unknown or invalid input has another class.
+fn may_be_caused_by_placeholder(error: &BlueprintError, placeholders: &[String]) -> bool {
+    let is_evaluation = matches!(
+        error.class,
+        ErrorClass::InputEvaluation
+            | ErrorClass::FunctionEvaluation
+            | ErrorClass::FunctionValidation
+            | ErrorClass::UnsupportedGetSecret
+            | ErrorClass::Type
+            | ErrorClass::Value
+    );
+    is_evaluation && !placeholders.is_empty()
+}
+
+/// Returns `None` if planning needs the value of one of the `placeholders`.
+async fn preview_child_update(
     child: &Parent,
     rows: DeploymentRows,
     declared: &Value,
     parameters: &StartUpdate,
     placeholders: &[String],
-) -> Result<(Value, Preview)> {
-    let mut declared = declared.clone();
+) -> Result<Option<ChildPreview>> {
     let mut parameters = parameters.clone();
-    insert_placeholders(&mut declared, &mut parameters.inputs, placeholders);
-    let plan = Executor::plan_update_of(rows, declared, parameters, child.secrets.clone()).await?;
-    Ok((plan.inputs, plan.preview))
+    let declared = insert_placeholders(declared.clone(), &mut parameters.inputs, placeholders)?;
+    let plan = match Executor::plan_update_of(rows, declared, parameters, child.secrets.clone()).await {
+        Err(UpdateError::Validation(error)) if may_be_caused_by_placeholder(&error, placeholders) => return Ok(None),
+        planned => planned?,
+    };
+    Ok(Some(ChildPreview {
+        inputs: plan.inputs,
+        preview: plan.preview,
+    }))
 }
 
 /// Returns the instances that an update certainly uninstalls, by deployment.

@@ -41,6 +41,10 @@ pub(crate) struct MissingPlugins {
 }
 
 impl MissingPlugins {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.matches.lock().is_empty()
+    }
+
     fn entries_of(&self, package: &str) -> impl Iterator<Item = &CatalogEntry> {
         let entries = self.catalog.as_deref().unwrap_or_default().iter();
         entries.filter(move |entry| entry.name == package)

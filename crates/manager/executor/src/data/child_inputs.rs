@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::functions::{EvaluationContext, contains_calls, evaluate};
+use conclave_operations::component::{DeploymentConfig, ResourceConfig, parse_or_default};
 use conclave_workflow::OperationTask;
 use futures::future::BoxFuture;
 use serde::Serialize;
@@ -91,6 +92,12 @@ impl SecretNames {
     }
 }
 
+fn inputs_in(resource_config: &Value) -> Value {
+    let config: ResourceConfig = parse_or_default(resource_config);
+    let deployment: DeploymentConfig = parse_or_default(&config.deployment);
+    deployment.inputs
+}
+
 /// Returns the end of an ID, with only the characters that the name of a secret may have.
 fn name_part(id: &str) -> String {
     let excess = id.chars().count().saturating_sub(MAX_ID_CHARS);
@@ -145,9 +152,9 @@ impl DeploymentData {
                 ..ProtectedSettings::default()
             };
             let config = self.compare(&declared("resource_config"), &context).await?;
-            let mut inputs = config.real["deployment"]["inputs"].clone();
-            let public = &config.public["deployment"]["inputs"];
-            if inputs != *public {
+            let mut inputs = inputs_in(&config.real);
+            let public = inputs_in(&config.public);
+            if inputs != public {
                 let mut names = self.secret_names(&context).await?;
                 for (name, input) in inputs.as_object_mut().into_iter().flatten() {
                     names.replace_differences(input, &public[name]);

@@ -6,22 +6,20 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use conclave_blueprint::plan::Node;
 use conclave_blueprint::{Plan, Value as PlanValue};
 use conclave_model::{AffectedInstances, InstanceAction};
+use conclave_operations::component::{ComponentRecord, ComponentSettings, is_renamed, parse_or_default};
 use conclave_store::DeploymentRows;
 use conclave_workflow::{Composition, UpdateDiff};
 use serde_json::{Value, json};
-
-/// The settings that an operation's inputs, the runtime properties or the node's properties provide.
-const SETTINGS: [&str; 4] = ["resource_config", "client", "secrets", "plugins"];
 
 /// An instance of a component that exists after an update, and is or will be installed.
 #[derive(Debug, Clone)]
 pub struct PlannedComponent {
     pub node_id: String,
     pub instance_id: String,
-    /// The new values of [`SETTINGS`], which may contain functions.
-    pub settings: Value,
-    /// The runtime properties, or null if the update installs the instance.
-    pub runtime_properties: Value,
+    /// The new settings.
+    pub settings: ComponentSettings,
+    /// The runtime properties, or `None` if the update installs the instance.
+    pub record: Option<ComponentRecord>,
     /// Whether the instance is uninstalled before it is installed.
     pub is_reinstalled: bool,
     /// The ID of the child that the instance has before the update.
@@ -38,16 +36,14 @@ pub(super) fn composition(node: &Node) -> Option<Composition> {
     Composition::of(|name| node.operations.get(name).map(|operation| &*operation.operation))
 }
 
-fn settings(node: &Node, kind: Composition, runtime_properties: &Value) -> Value {
+/// Takes each setting from the operation's inputs, the runtime properties or the node's properties, in this order.
+fn settings(node: &Node, kind: Composition, runtime_properties: Option<&Value>) -> ComponentSettings {
     let (operation, _) = kind.defining_operation();
-    let inputs = json!(node.operations.get(operation).map(|operation| &operation.inputs));
-    let setting = |name: &str| {
-        let property = node.properties.get(name).map(PlanValue::to_json).unwrap_or_default();
-        let mut overrides = [&inputs[name], &runtime_properties[name]].into_iter();
-        let found = overrides.find(|value| PlanValue::from(*value).is_truthy());
-        found.cloned().unwrap_or(property)
-    };
-    SETTINGS.iter().map(|name| (*name, setting(name))).collect()
+    let inputs = node.operations.get(operation).map(|operation| &operation.inputs);
+    let from_inputs: ComponentSettings = parse_or_default(&json!(inputs));
+    let from_instance = runtime_properties.map(parse_or_default).unwrap_or_default();
+    let from_node = parse_or_default(&PlanValue::from(node.properties.clone()).to_json());
+    from_inputs.or(from_instance).or(from_node)
 }
 
 /// Returns the kept instances whose node now names another deployment. If a function computes the ID, the update
@@ -56,13 +52,13 @@ pub(super) fn replaced_instances(plan: &Plan, rows: &DeploymentRows, difference:
     let nodes: HashMap<&str, &Node> = plan.nodes.iter().map(|node| (&*node.name, node)).collect();
     let is_replaced = |instance: &conclave_model::NodeInstance| {
         let node = nodes.get(&*instance.node_id)?;
-        let settings = settings(node, composition(node)?, &instance.runtime_properties);
-        let wanted = &settings["resource_config"]["deployment"];
-        let wanted_id = wanted["id"].as_str().filter(|id| !id.is_empty())?;
-        let current_id = instance.runtime_properties["deployment"]["id"].as_str()?;
-        let has_suffix = PlanValue::from(&wanted["auto_inc_suffix"]).is_truthy();
-        let base_id = current_id.rsplit_once('-').filter(|_| has_suffix).map(|(base, _)| base);
-        Some(wanted_id != current_id && Some(wanted_id) != base_id)
+        let declared = settings(node, composition(node)?, Some(&instance.runtime_properties)).deployment();
+        let record: ComponentRecord = parse_or_default(&instance.runtime_properties);
+        Some(is_renamed(
+            record.child_id()?,
+            declared.id.as_str()?,
+            declared.has_suffix(),
+        ))
     };
     let instances = rows.instances.iter();
     let changed = instances.filter(|instance| difference.changed.contains(&*instance.id));
@@ -86,11 +82,8 @@ pub(super) fn planned_components(
     for group in affected {
         actions.extend(group.instance_ids.iter().map(|id| (id.as_str(), group.action)));
     }
-    let mut children = HashMap::new();
-    for row in rows.iter().flat_map(|rows| &rows.instances) {
-        let child = row.runtime_properties["deployment"]["id"].as_str();
-        children.extend(child.map(|child| (&*row.id, child)));
-    }
+    let old_instances = rows.iter().flat_map(|rows| &rows.instances);
+    let old_properties: HashMap<&str, &Value> = old_instances.map(|row| (&*row.id, &row.runtime_properties)).collect();
     let mut components = Vec::new();
     for node in plan
         .nodes
@@ -100,17 +93,19 @@ pub(super) fn planned_components(
         let dependencies = dependencies(node, &nodes);
         let may_change = |other: &&Node| changed_nodes.contains(&*other.name) || composition(other).is_some();
         let old_node = rows.and_then(|rows| rows.nodes.iter().find(|row| *row.id == *node.name));
-        let component = |id: &str, runtime_properties: &Value| {
+        let old_settings: Option<ComponentSettings> = old_node.map(|old| parse_or_default(&old.properties));
+        let component = |id: &str, runtime_properties: Option<&Value>| {
             let settings = settings(node, Composition::Component, runtime_properties);
-            let secrets = &settings["secrets"];
+            let secrets = &settings.secrets;
+            let old_record: Option<ComponentRecord> = old_properties.get(id).copied().map(parse_or_default);
             let has_functions = conclave_blueprint::functions::contains_calls(&PlanValue::from(secrets));
             PlannedComponent {
                 node_id: node.name.to_string(),
                 instance_id: id.to_owned(),
-                runtime_properties: runtime_properties.clone(),
+                record: runtime_properties.map(parse_or_default),
                 is_reinstalled: actions.get(id) == Some(&InstanceAction::Reinstall),
-                former_child: children.get(id).map(|child| (*child).to_owned()),
-                has_new_secrets: has_functions || old_node.is_some_and(|old| old.properties["secrets"] != *secrets),
+                former_child: old_record.and_then(|record| record.child_id().map(str::to_owned)),
+                has_new_secrets: has_functions || old_settings.as_ref().is_some_and(|old| old.secrets != *secrets),
                 depends_on_install: dependencies.iter().any(|other| installed_nodes.contains(&*other.name)),
                 depends_on_change: dependencies.iter().any(may_change),
                 settings,
@@ -121,7 +116,7 @@ pub(super) fn planned_components(
             .filter(is_install)
             .filter(|group| *group.node_id == *node.name)
         {
-            components.extend(group.instance_ids.iter().map(|id| component(id, &Value::Null)));
+            components.extend(group.instance_ids.iter().map(|id| component(id, None)));
         }
         let instances = rows.iter().flat_map(|rows| &rows.instances);
         let started = instances.filter(|row| *row.node_id == *node.name && row.state == "started");
@@ -130,7 +125,7 @@ pub(super) fn planned_components(
                 .get(&*row.id)
                 .is_none_or(|action| *action == InstanceAction::Update)
         });
-        components.extend(kept.map(|row| component(&row.id, &row.runtime_properties)));
+        components.extend(kept.map(|row| component(&row.id, Some(&row.runtime_properties))));
     }
     components
 }

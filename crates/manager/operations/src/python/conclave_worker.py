@@ -4,6 +4,7 @@ The worker keeps each line until a manager has stored it, and responds to an upd
 the worker does not serve goes to the REST API. `operation_link.rs` defines the messages.
 """
 
+import errno
 import inspect
 import json
 import os
@@ -48,8 +49,10 @@ class WorkerConnection:
             message = json.dumps({kind: fields}, allow_nan=False).encode() + b"\n"
         except (TypeError, ValueError):
             return DECLINED
+        # The REST API has no equivalent of a plan.
+        prefers_rest = len(message) > MAX_REQUEST_BYTES and kind != "component_plan"
         with self.lock:
-            if not self.is_ready or len(message) > MAX_REQUEST_BYTES:
+            if not self.is_ready or prefers_rest:
                 return DECLINED
             # A signal handler may send a request or raise an exception before this response has been read.
             self.is_ready = False
@@ -58,7 +61,12 @@ class WorkerConnection:
                     self.connect()
                 self.socket.sendall(message)
                 response = json.loads(self.responses.readline())
-            except (OSError, ValueError):
+            except (json.JSONDecodeError, UnicodeDecodeError):
+                return DECLINED
+            except OSError as error:
+                # The operation's own signal handler may have raised this, typically as a TimeoutError.
+                if error.errno in (None, errno.ETIME):
+                    raise
                 return DECLINED
             self.is_ready = True
             return response
@@ -95,6 +103,10 @@ def route_logs(logs: Any) -> None:
     publish = logs._publish_message
 
     def publish_message(message: Any, message_type: str, logger: Any, skip_send: bool = False) -> None:
+        content = message.get("message")
+        if isinstance(content, dict) and isinstance(content.get("text"), str):
+            # A file name that is not UTF-8 has unpaired surrogates, which a manager would reject.
+            content["text"] = content["text"].encode(errors="backslashreplace").decode()
         is_sent = skip_send or send_lines([message])
         publish(message, message_type, logger, skip_send=is_sent)
 
@@ -112,6 +124,36 @@ def route_script(manager: Any) -> None:
         return download(blueprint_id, deployment_id, tenant_name, resource_path)
 
     manager.get_resource = get_resource
+
+
+def is_running_script(resource_path: str) -> bool:
+    """Returns whether a resource is the script of the current operation or workflow."""
+    from cloudify import state
+
+    for current in (state.current_ctx, state.current_workflow_ctx):
+        try:
+            context = getattr(current.get_ctx(), "_context", {})
+            script_path = str(current.get_parameters().get("script_path"))
+        except RuntimeError:
+            continue
+        # The library has removed the namespace from the resource's path.
+        is_same_file = script_path.rpartition("--")[2] == resource_path
+        return is_same_file and str(context.get("task_name")).startswith("script_runner.tasks.")
+    return False
+
+
+def prefer_blueprint_scripts(manager: Any) -> None:
+    """Keeps a deployment's file from replacing the blueprint's script when the library downloads that script."""
+    default_paths = manager._resource_paths
+
+    def resource_paths(blueprint_id: str, deployment_id: str, tenant_name: str, resource_path: str, **rest: Any) -> Any:
+        paths = default_paths(blueprint_id, deployment_id, tenant_name, resource_path, **rest)
+        if not (blueprint_id and deployment_id and is_running_script(resource_path)):
+            return paths
+        in_deployment, in_blueprint, *others = paths
+        return [in_blueprint, in_deployment, *others]
+
+    manager._resource_paths = resource_paths
 
 
 class PartialNode:
@@ -205,6 +247,8 @@ def route_to_worker() -> None:
     resource_parameters = parameters_of(getattr(manager, "get_resource", None))
     if resource_parameters == ["blueprint_id", "deployment_id", "tenant_name", "resource_path"]:
         route_script(manager)
+        if parameters_of(getattr(manager, "_resource_paths", None))[:4] == resource_parameters:
+            prefer_blueprint_scripts(manager)
     endpoint_class = getattr(sys.modules.get("cloudify.endpoint"), "ManagerEndpoint", None)
     instance_class = getattr(manager, "NodeInstance", None)
     node_parameters = parameters_of(getattr(endpoint_class, "get_node", None))

@@ -112,7 +112,7 @@ const MODULES: &[(&str, &str)] = &[
 
 /// The package that implements components and shared resources, by file.
 const CLOUDIFY_TYPES: &[(&str, &str)] = sources! {
-    "__init__.py" "_blueprints.py" "_executions.py" "_lifecycle.py" "_manager.py" "_plugins.py" "_secrets.py"
+    "__init__.py" "_blueprints.py" "_executions.py" "_lifecycle.py" "_manager.py" "_plan.py" "_plugins.py" "_secrets.py"
     "blueprint.py" "password_secret.py" "component/__init__.py" "component/_child.py" "component/polling.py"
     "shared_resource/__init__.py" "shared_resource/constants.py" "shared_resource/execute_shared_resource_workflow.py"
     "shared_resource/operations.py"
@@ -282,7 +282,8 @@ impl Inner {
     ) -> Result<Value, Stopped> {
         let is_central = matches!(self.options.worker, Worker::Manager(_));
         let mut link = None;
-        if is_central && !matches!(call.subject, Subject::Deployment) {
+        let needs_plan = call.context.task_name.starts_with("cloudify_types.");
+        if (is_central || needs_plan) && !matches!(call.subject, Subject::Deployment) {
             link = Some(Link::open().await.map_err(|error| local_error(&error))?);
         }
         let process = self
@@ -290,7 +291,7 @@ impl Inner {
             .await?;
         let serving = async {
             if let Some(link) = link
-                && let Err(error) = operation_link::serve(link, &call, services).await
+                && let Err(error) = operation_link::serve(link, &call, services, is_central).await
             {
                 tracing::debug!(%error, "the connection of a Python operation has failed");
             }

@@ -1,4 +1,5 @@
-//! Serves the log lines, node instances and script of a Python operation. `conclave_worker.py` is the client.
+//! Serves the log lines, node instances, script and component plan of a Python operation. `conclave_worker.py` is the
+//! client.
 //!
 //! Each request and each response is one line of JSON. The client sends a declined request to the REST API, which also
 //! provides the error messages that plugins expect.
@@ -8,7 +9,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::workflow_link::Link;
+use crate::bigint::WithBigInts;
 use crate::call::{NodeWithInstance, OperationCall, Subject};
+use crate::component::PlanRequest;
+use crate::dispatcher::SCRIPT_TASK;
 use crate::services::{OperationServices, Origin, ServiceError};
 
 const MAX_SCRIPT_BYTES: usize = 1 << 20;
@@ -17,6 +21,7 @@ const LEVELS: [&str; 5] = ["debug", "info", "warning", "error", "critical"];
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Request {
+    ComponentPlan(Box<PlanRequest>),
     Lines {
         task_id: String,
         /// The node instance that the lines name. The lines of a relationship's operation name none.
@@ -52,20 +57,29 @@ enum Response {
     Done,
     Found(Box<NodeWithInstance>),
     Script { source: String },
+    Planned { plan: Value },
     Conflict,
     Declined,
 }
 
-/// Responds to requests until the process disconnects.
-pub(super) async fn serve(link: Link, call: &OperationCall, services: &dyn OperationServices) -> std::io::Result<()> {
+/// Responds to requests until the process disconnects. An agent serves only plans.
+pub(super) async fn serve(
+    link: Link,
+    call: &OperationCall,
+    services: &dyn OperationServices,
+    is_central: bool,
+) -> std::io::Result<()> {
     let mut connection = link.accept().await;
     while let Some(line) = connection.next().await {
         let line = line.map_err(std::io::Error::other)?;
         let response = match crate::bounded_json::parse(line.as_bytes()) {
-            Ok(request) => respond(request, call, services).await,
-            Err(_) => Response::Declined,
+            Ok(request) if is_central || matches!(request, Request::ComponentPlan(_)) => {
+                respond(request, call, services).await
+            }
+            _ => Response::Declined,
         };
-        let response = serde_json::to_string(&response)?;
+        let response = serde_json::to_value(response)?;
+        let response = serde_json::to_string(&WithBigInts(&response))?;
         connection.send(response).await.map_err(std::io::Error::other)?;
     }
     Ok(())
@@ -81,6 +95,9 @@ fn is_subject(call: &OperationCall, id: &str) -> bool {
 
 async fn respond(request: Request, call: &OperationCall, services: &dyn OperationServices) -> Response {
     match request {
+        Request::ComponentPlan(request) => Response::Planned {
+            plan: request.respond(),
+        },
         Request::Lines {
             task_id,
             instance,
@@ -110,7 +127,13 @@ async fn respond(request: Request, call: &OperationCall, services: &dyn Operatio
             if !is_own_deployment || !is_own_script || context.blueprint_id != Some(blueprint) {
                 return Response::Declined;
             }
-            read_script(&path, services).await
+            // For another plugin, the file is an ordinary resource.
+            let origin = if context.task_name == SCRIPT_TASK {
+                Origin::Script
+            } else {
+                Origin::Nearest
+            };
+            read_script(&path, origin, services).await
         }
         Request::Read { instance } if is_subject(call, &instance) => {
             match services.instances(&[instance]).await.map(|mut found| found.pop()) {
@@ -131,9 +154,9 @@ async fn respond(request: Request, call: &OperationCall, services: &dyn Operatio
     }
 }
 
-/// Looks for a script in the same order as Cloudify's library, which needs several HTTPS requests for that.
-async fn read_script(path: &str, services: &dyn OperationServices) -> Response {
-    let Ok(content) = services.resource(path, Origin::Nearest).await else {
+/// Reads a script, for which Cloudify's library would need several HTTPS requests.
+async fn read_script(path: &str, origin: Origin, services: &dyn OperationServices) -> Response {
+    let Ok(content) = services.resource(path, origin).await else {
         return Response::Declined;
     };
     match std::str::from_utf8(&content) {

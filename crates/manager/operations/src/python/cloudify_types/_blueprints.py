@@ -1,20 +1,17 @@
-"""The blueprint that a Component or a Blueprint node brings.
-
-A blueprint that a deployment uses cannot be replaced, so each further version of the source is uploaded under its own
-ID. The update preview chooses the blueprint by the same rules (`services/src/component_blueprints.rs`).
-"""
+"""The blueprint that a Component or a Blueprint node brings. The plan chooses its ID."""
 
 import hashlib
 import os
 import shutil
 import tarfile
 import tempfile
-from typing import Any, Dict, List, Optional
+from typing import Any, Dict, Optional
 
 from cloudify import ctx
 from cloudify.exceptions import HttpException, NonRecoverableError
 from cloudify_rest_client.exceptions import CloudifyClientError
 
+from cloudify_types import _plan
 from cloudify_types._manager import Json, Manager, delete_unless_used, if_exists, labels_of
 
 ARCHIVE_EXTENSIONS = (".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2")
@@ -49,7 +46,7 @@ class Blueprint:
     def upload(self) -> str:
         """Uploads the declared version unless its ID exists, and returns that ID."""
         name = self.stored_id()
-        versions = _known_versions()
+        versions = _plan.blueprint_versions()
         if self.source and self._version not in versions:
             versions.append(self._find_version())
         if ctx.instance.runtime_properties.get(VERSIONS) != versions:
@@ -73,20 +70,13 @@ class Blueprint:
         if self._version is None:
             self._location = self.source if "://" in self.source else _fetch(self.source, self._directory.name)
             digest = self._location and _digest(self._location, self.main)
-            versions = [version for version in _known_versions() if version["declared_id"] == self.declared_id]
-            # Without its source, a component keeps using what it has.
-            same = [version for version in versions if not digest or version["digest"] == digest]
-            self._version = same[-1] if same else self._new_version(digest, is_first=not versions)
+            choice = _plan.blueprint(self.declared_id, digest)
+            blueprints = self.manager.client.blueprints
+            if choice.preferred and if_exists(blueprints.get, choice.preferred["id"], _include=["id"]):
+                self._version = choice.preferred
+            else:
+                self._version = choice.version
         return self._version
-
-    def _new_version(self, digest: Optional[str], is_first: bool) -> Json:
-        name = self.declared_id
-        if digest:
-            versioned = f"{name}-{digest[:8]}"
-            # After an update, the declared ID holds an older version, which a new instance must not use.
-            if not is_first or if_exists(self.manager.client.blueprints.get, versioned, _include=["id"]):
-                name = versioned
-        return {"id": name, "declared_id": self.declared_id, "digest": digest}
 
     def _publish(self, name: str) -> None:
         if not self.source:
@@ -104,16 +94,6 @@ class Blueprint:
             # Several instances can upload the same blueprint concurrently.
             if error.status_code != 409:
                 raise
-
-
-def _known_versions() -> List[Json]:
-    """Cloudify and earlier releases recorded only an ID, also that of an external blueprint."""
-    properties = ctx.instance.runtime_properties
-    if VERSIONS in properties:
-        return list(properties[VERSIONS])
-    record = properties.get("blueprint", {})
-    has_source = record.get("id") and record.get("blueprint_archive")
-    return [{"id": record["id"], "declared_id": record["id"], "digest": None}] if has_source else []
 
 
 def _fetch(resource: str, directory: str) -> Optional[str]:
@@ -141,7 +121,7 @@ def _packed(location: str) -> str:
 
 
 def _digest(location: str, main: str) -> str:
-    """Returns the digest of the main file's name and of the URL or the files."""
+    """Returns the digest of the main file's name and of the URL or the files, as `component_blueprints.rs` does."""
     parts = [main]
     if "://" in location:
         parts.append(location)
@@ -170,7 +150,7 @@ def delete(manager: Manager, config: Json) -> None:
     """Deletes every version that this instance has brought, unless something else uses it."""
     properties = ctx.instance.runtime_properties
     is_external = config.get("external_resource")
-    names = {version["id"] for version in _known_versions() if version["digest"] or not is_external}
+    names = {version["id"] for version in _plan.blueprint_versions() if version["digest"] or not is_external}
     if not is_external:
         names.add(properties.get("blueprint", {}).get("id") or config.get("id") or ctx.instance.id)
     else:

@@ -1,14 +1,12 @@
-"""Observes and changes the child of a component, with the steps that `_lifecycle` decides."""
+"""Observes and changes the child of a component, with the steps of `_lifecycle` and the changes of `_plan`."""
 
-import hashlib
-import json
 from typing import Any, List, Optional
 
 from cloudify import ctx
 from cloudify.exceptions import NonRecoverableError
 from cloudify_rest_client.exceptions import CloudifyClientError
 
-from cloudify_types import _blueprints, _executions, _plugins, _secrets
+from cloudify_types import _blueprints, _executions, _plan, _plugins, _secrets
 from cloudify_types._lifecycle import Child, Goal, Outcome, Step, decide
 from cloudify_types._manager import Json, Manager, if_exists, labels_of, remember, setting
 from cloudify_types.component.polling import poll_with_timeout
@@ -79,12 +77,6 @@ class Component:
         if any(found[name] is None and value is not None for name, value in values.items()):
             ctx.logger.warning("The child gets the values of secrets, because a function builds all of its inputs")
         return {name: value if found[name] is None else found[name] for name, value in values.items()}
-
-    def _inputs_to_send(self, child: Json) -> Json:
-        """A child from an earlier release keeps the values of secrets until they change, which avoids a reinstall."""
-        values = self.deployment.get("inputs") or {}
-        unchanged = {name: value for name, value in child["inputs"].items() if (name, value) in values.items()}
-        return {**self.child_inputs, **unchanged}
 
     @property
     def created_id(self) -> Optional[str]:
@@ -235,7 +227,7 @@ class Component:
 
     def _target_digest(self) -> str:
         target = [ctx.execution_id, ctx.blueprint.id, self.blueprint, self.child_inputs, self.secrets]
-        return hashlib.sha256(json.dumps(target, sort_keys=True).encode()).hexdigest()
+        return _plan.digest_of(target)
 
     def workflow_request(self, workflow: str) -> Json:
         """Returns the body of the request that runs a workflow on the child."""
@@ -305,18 +297,30 @@ class Component:
             _secrets.adopt_migrated(self.manager, self.secrets, child["created_at"] if child else "")
 
     def has_other_id(self) -> bool:
-        base_id = self.id.rsplit("-", 1)[0] if self.deployment.get("auto_inc_suffix") else self.id
-        return bool(self.deployment.get("id")) and self.deployment["id"] not in (self.id, base_id)
+        declared_id = str(self.deployment.get("id") or "")
+        return _plan.is_renamed(str(self.id), declared_id, bool(self.deployment.get("auto_inc_suffix")))
 
     def has_other_blueprint(self, child: Json) -> bool:
         with _blueprints.Blueprint(self.manager, self.blueprint) as blueprint:
             return bool(blueprint.stored_id() != child["blueprint_id"])
 
+    def _plan_update(self, child: Json, has_new_blueprint: bool, has_new_secrets: bool = False) -> _plan.ChildPlan:
+        return _plan.child(
+            is_adopted=self.is_adopted,
+            has_client=bool(self.manager.config),
+            has_new_blueprint=has_new_blueprint,
+            has_new_secrets=has_new_secrets,
+            current_inputs=_plan.digests(child["inputs"]),
+            declared_inputs=_plan.digests(self.child_inputs),
+            plain_inputs=_plan.digests(self.deployment.get("inputs") or {}),
+        )
+
     def has_other_inputs(self, child: Json) -> bool:
-        """The manager compares the inputs, because it converts them to their types and adds defaults."""
-        is_equal = {**child["inputs"], **self._inputs_to_send(child)} == child["inputs"]
-        if is_equal and not self._inputs_to_reset(child, child["blueprint_id"]):
-            return False
+        return self._needs_update(child, self._plan_update(child, has_new_blueprint=False))
+
+    def _needs_update(self, child: Json, plan: _plan.ChildPlan) -> bool:
+        if plan.action is not _plan.ChildAction.UPDATE_IF_INPUTS_DIFFER:
+            return plan.action is _plan.ChildAction.UPDATE
         if _secrets.outdated(self.manager, self.input_secrets):
             return True
         preview = self._post_update(child, child["blueprint_id"], {"preview": True})
@@ -333,9 +337,8 @@ class Component:
         if has_other_secrets:
             self._request_update(child, is_preview=True)
             _secrets.store(self.manager, self.secrets)
-        if has_other_blueprint or _secrets.changed_since(self.manager, self.secrets, child["updated_at"]):
-            return True
-        return self.has_other_inputs(child)
+        has_new_secrets = _secrets.changed_since(self.manager, self.secrets, child["updated_at"])
+        return self._needs_update(child, self._plan_update(child, has_other_blueprint, has_new_secrets))
 
     def _request_update(self, child: Json, is_preview: bool) -> Json:
         with _blueprints.Blueprint(self.manager, self.blueprint) as blueprint:
@@ -350,20 +353,13 @@ class Component:
         return self._post_update(child, blueprint_id, options)
 
     def _post_update(self, child: Json, blueprint_id: str, options: Json) -> Json:
-        body = dict(options, blueprint_id=blueprint_id, inputs=self._inputs_to_send(child))
-        reset = self._inputs_to_reset(child, blueprint_id)
-        if reset:
-            body["reset_inputs"] = reset
+        plan = self._plan_update(child, has_new_blueprint=blueprint_id != child["blueprint_id"])
+        kept = {name: child["inputs"][name] for name in plan.kept_inputs}
+        body = dict(options, blueprint_id=blueprint_id, inputs={**self.child_inputs, **kept})
+        if plan.reset_inputs:
+            body["reset_inputs"] = plan.reset_inputs
         update: Json = self.manager.client._client.post(f"/deployment-updates/{self.id}/update/initiate", data=body)
         return update
-
-    def _inputs_to_reset(self, child: Json, blueprint_id: str) -> List[str]:
-        """Returns the inputs that the component no longer sets, and with a new blueprint all that it does not set."""
-        if self.is_adopted or self.manager.config:
-            return []
-        formerly_set = ctx.instance.runtime_properties.get(DECLARED, {}).get("inputs", [])
-        unset = [name for name in child["inputs"] if name not in self.child_inputs]
-        return [name for name in unset if name in formerly_set or blueprint_id != child["blueprint_id"]]
 
     def record_declared(self, earlier: Json) -> None:
         """Notes what the component gives its child, so that an update can take back what is no longer declared."""
