@@ -11,20 +11,30 @@ use conclave_types::{ExecutionId, ExecutionStatus};
 use crate::operation::Attempt;
 use crate::supervisor::POLL_INTERVAL;
 
-/// The start of the message with which an operation asks to wait. The execution's ID follows it.
-const REQUEST: &str = "Waiting for execution ";
+/// The type of the cause with which an operation asks to wait. The cause's message is the execution's ID.
+const AWAITED_EXECUTION: &str = "AwaitedExecution";
+/// The worker of version 0.4 sends no cause, but this message followed by the ID.
+const VERSION_0_4_REQUEST: &str = "Waiting for execution ";
 /// The operation itself polls an execution of another tenant or manager, at this interval in seconds.
 const EXTERNAL_POLL_SECONDS: f64 = 3.0;
+
+/// Returns the execution that a retry waits for, and removes the cause that names it.
+fn take_awaited_execution(error: &mut OperationError) -> Option<ExecutionId> {
+    if let Some(cause) = error.causes.pop_if(|cause| cause.type_name == AWAITED_EXECUTION) {
+        return cause.message.parse().ok();
+    }
+    let (_, rest) = error.message.split_once(VERSION_0_4_REQUEST)?;
+    rest.get(..36)?.parse().ok()
+}
 
 impl Attempt {
     /// If `error` asks to wait, holds it until the execution has ended or the requested time has passed, and then
     /// removes its delay. Returns false if `stop` came first.
     pub(crate) async fn wait_if_requested(&self, error: &mut OperationError, stop: &Shutdown) -> bool {
-        let id = error
-            .message
-            .split_once(REQUEST)
-            .and_then(|(_, rest)| rest.get(..36)?.parse().ok());
-        let Some(id) = id.filter(|_| error.kind == ErrorKind::Retry && self.task.waits_by_retrying()) else {
+        if error.kind != ErrorKind::Retry || !self.task.waits_by_retrying() {
+            return true;
+        }
+        let Some(id) = take_awaited_execution(error) else {
             return true;
         };
         let limit = Duration::try_from_secs_f64(error.retry_after.unwrap_or_default()).unwrap_or_default();
@@ -86,5 +96,27 @@ impl Attempt {
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "failed to cancel the execution of a component"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_operations::ErrorCause;
+
+    use super::*;
+
+    #[test]
+    fn awaited_execution_comes_from_the_cause_or_from_the_message_of_version_0_4() {
+        let id = ExecutionId(uuid::Uuid::new_v4());
+        let mut error = OperationError::new(ErrorKind::Retry, "OperationRetry", "any text");
+        error.causes.push(ErrorCause {
+            message: id.to_string(),
+            type_name: AWAITED_EXECUTION.into(),
+            traceback: String::new(),
+        });
+        assert_eq!(take_awaited_execution(&mut error), Some(id));
+        assert_eq!(take_awaited_execution(&mut error), None);
+        error.message = format!("Waiting for execution {id} [retry_after=5]");
+        assert_eq!(take_awaited_execution(&mut error), Some(id));
     }
 }

@@ -1,10 +1,11 @@
 //! Loads and stores the task graphs of a run, converting between the engine's types and the database's.
 
+use conclave_operations::CLOUDIFY_TIMEOUT_MESSAGE;
 use conclave_runtime::compute;
 use conclave_store::{
     InstanceChange, InstanceCheckResult, JsonText, Masked, NewGraph, Progress, StoreError, StoredOperation, Transition,
 };
-use conclave_types::{ExecutionStatus, GraphId};
+use conclave_types::{ExecutionStatus, GraphId, OperationState};
 use conclave_workflow::{Graph, Phase, Program, Step, Task, Topology};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
@@ -135,11 +136,18 @@ fn store(task: &Task) -> Result<StoredOperation, StoreError> {
             .to_stored()
             .map_err(|error| StoreError::Internal(error.to_string()))?,
         failure: None,
+        is_timeout: None,
     })
 }
 
 fn load(stored: StoredOperation) -> Result<Task, StopReason> {
     let id = stored.id;
-    Task::from_stored(id, stored.state, stored.dependencies, stored.parameters, stored.failure)
-        .map_err(|error| StopReason::Fatal(format!("task {id} of the stored graph cannot be read: {error}")))
+    let message = stored.failure.as_deref().unwrap_or_default();
+    let is_timeout = stored
+        .is_timeout
+        .unwrap_or_else(|| message.contains(CLOUDIFY_TIMEOUT_MESSAGE));
+    let mut task = Task::from_stored(id, stored.state, stored.dependencies, stored.parameters, stored.failure)
+        .map_err(|error| StopReason::Fatal(format!("task {id} of the stored graph cannot be read: {error}")))?;
+    task.has_timed_out = is_timeout && task.state == OperationState::Failed;
+    Ok(task)
 }

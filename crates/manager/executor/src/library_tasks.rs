@@ -128,6 +128,7 @@ fn failure(stored: &RecordedOperation, update: &OperationUpdate, is_retry: bool)
     let reported = || update.exception.clone().unwrap_or_default();
     let causes = &error["known_exception_type_kwargs"]["causes"];
     Failure {
+        is_timeout: false,
         kind: if is_retry {
             FailureKind::Retry
         } else {

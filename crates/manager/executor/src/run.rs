@@ -659,6 +659,7 @@ fn apply_result(engine: &mut Engine, id: OperationId, ended: AttemptResult) -> R
 
 fn failure(error: &OperationError) -> Failure {
     Failure {
+        is_timeout: error.has_timed_out(),
         kind: match error.kind {
             ErrorKind::Recoverable => FailureKind::Recoverable,
             ErrorKind::NonRecoverable => FailureKind::NonRecoverable,

@@ -5,6 +5,9 @@ use serde_json::{Value, json};
 
 use crate::call::OperationContext;
 
+/// The message of a timeout. Cloudify's agents and version 0.4 report and store a timeout only as this text.
+pub const CLOUDIFY_TIMEOUT_MESSAGE: &str = "Process killed due to timeout";
+
 /// The outcome of one attempt at an operation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {
@@ -41,6 +44,8 @@ pub struct OperationError {
     pub traceback: Option<String>,
     /// The chain of causes. The error itself is the last entry.
     pub causes: Vec<ErrorCause>,
+    /// Whether the operation was killed after its timeout. Cloudify's agents and version 0.4 omit this field.
+    pub is_timeout: Option<bool>,
 }
 
 /// One entry of an error's causes.
@@ -75,6 +80,7 @@ impl OperationError {
             message,
             traceback: None,
             causes,
+            is_timeout: Some(false),
         }
     }
 
@@ -91,12 +97,20 @@ impl OperationError {
     /// Creates the error for an operation that exceeded its timeout.
     pub(crate) fn timed_out(context: &OperationContext) -> Self {
         let seconds = context.timeout.unwrap_or_default();
-        let message = format!("Process killed due to timeout of {seconds} seconds");
-        if context.timeout_recoverable {
+        let message = format!("{CLOUDIFY_TIMEOUT_MESSAGE} of {seconds} seconds");
+        let mut error = if context.timeout_recoverable {
             Self::recoverable(message)
         } else {
             Self::non_recoverable(message)
-        }
+        };
+        error.is_timeout = Some(true);
+        error
+    }
+
+    /// Returns whether the operation was killed after its timeout, for an error from any kind of worker.
+    pub fn has_timed_out(&self) -> bool {
+        self.is_timeout
+            .unwrap_or_else(|| self.message.contains(CLOUDIFY_TIMEOUT_MESSAGE))
     }
 
     /// Adds a sentence to the message.
@@ -133,6 +147,7 @@ impl OperationError {
             "known_exception_type_kwargs": {"causes": self.causes},
             "append_message": false,
             "traceback": self.traceback,
+            "is_timeout": self.has_timed_out(),
         })
     }
 }
@@ -151,6 +166,22 @@ impl Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn timeout_is_recognized_by_its_text_only_in_a_reply_without_the_flag() {
+        let is_timeout = |reply: &Value| {
+            let outcome = Outcome::from_reply(reply.to_string().as_bytes());
+            matches!(outcome, Outcome::Failed(error) if error.has_timed_out())
+        };
+        let mut masked = OperationError::timed_out(&OperationContext::default());
+        masked.message = "********".into();
+        assert!(is_timeout(&Outcome::Failed(masked).to_reply().unwrap()));
+        let quoting = OperationError::recoverable(CLOUDIFY_TIMEOUT_MESSAGE);
+        let mut reply = Outcome::Failed(quoting).to_reply().unwrap();
+        assert!(!is_timeout(&reply));
+        reply["error"].as_object_mut().unwrap().remove("is_timeout");
+        assert!(is_timeout(&reply));
+    }
 
     #[test]
     fn reply_matches_worker_wire_format() {

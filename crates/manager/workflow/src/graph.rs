@@ -243,6 +243,8 @@ pub struct Task {
     pub state: OperationState,
     /// The failure reason, if the task has failed and the database has a reason.
     pub failure: Option<String>,
+    /// Whether the task has failed by a timeout. For a subgraph, whether one of its tasks has.
+    pub has_timed_out: bool,
 }
 
 impl Task {
@@ -311,6 +313,7 @@ impl Graph {
             on_failure: OnFailure::default(),
             state: OperationState::Pending,
             failure: None,
+            has_timed_out: false,
         });
         id
     }
@@ -361,6 +364,7 @@ impl<'g> Sequence<'g> {
                 on_failure,
                 state: OperationState::Pending,
                 failure: None,
+                has_timed_out: false,
             });
         }
         self.last.clone_from(&stage);

@@ -27,6 +27,7 @@ struct PythonException {
     known_exception_type_kwargs: ExceptionKwargs,
     #[serde(default)]
     traceback: Option<String>,
+    is_timeout: Option<bool>,
 }
 
 #[derive(Default, Deserialize)]
@@ -43,7 +44,10 @@ struct ExceptionKwargs {
 pub(super) fn parse_result(code: i32, output: &[u8]) -> Result<Value, OperationError> {
     match crate::bounded_json::parse(output) {
         Ok(Output::Result(value)) if code == 0 => Ok(value),
-        Ok(Output::Error(raised)) if code == 0 => Err(raised.into_error()),
+        Ok(Output::Error(raised)) if code == 0 => Err(OperationError {
+            is_timeout: Some(false),
+            ..raised.into_error()
+        }),
         _ if code < 0 => Err(OperationError::non_recoverable(format!(
             "Process terminated (rc={code})"
         ))),
@@ -107,6 +111,7 @@ impl PythonException {
             message,
             traceback: self.traceback,
             causes,
+            is_timeout: self.is_timeout,
         }
     }
 }

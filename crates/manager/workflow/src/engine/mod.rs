@@ -25,9 +25,6 @@ pub use step::{CheckResult, Failure, FailureKind, GraphOutcome, InstanceStateCha
 /// Maximum number of task changes in one step, which is one transaction.
 const MAX_CHANGES_PER_STEP: usize = 2000;
 
-/// The text by which a failure, also a stored one, is recognized as a timeout.
-const TIMEOUT_MESSAGE: &str = "Process killed due to timeout";
-
 /// An operation's result that has not been recorded yet.
 enum OperationResult {
     Succeeded(Value),
@@ -158,8 +155,8 @@ impl Engine {
         &self.ignored_timeouts
     }
 
-    fn note_ignored_failure(&mut self, instance: Option<String>, reason: &str) {
-        if reason.contains(TIMEOUT_MESSAGE) {
+    fn note_ignored_failure(&mut self, instance: Option<String>, is_timeout: bool) {
+        if is_timeout {
             self.ignored_timeouts.extend(instance.clone());
         }
         self.ignored_failures.extend(instance);
@@ -309,6 +306,7 @@ impl Engine {
         };
         if call.until_true && is_falsy(&result) {
             let failure = Failure {
+                is_timeout: false,
                 kind: FailureKind::Retry,
                 retry_after: None,
                 text: "not yet".into(),
@@ -369,20 +367,26 @@ impl Engine {
             None => {
                 let message = Value::String(failure.text.clone());
                 step.check_results.extend(check_result(call, false, &message, now_ms));
-                self.fail(id, report::failure_text(call, failure), now_ms, step);
+                self.fail(
+                    id,
+                    report::failure_text(call, failure),
+                    failure.is_timeout,
+                    now_ms,
+                    step,
+                );
             }
         }
         self.finish_failed_subgraph(task.parent, now_ms, ids, step);
     }
 
     /// Handles a failure that will not be retried.
-    fn fail(&mut self, id: OperationId, reason: String, now_ms: i64, step: &mut Step) {
+    fn fail(&mut self, id: OperationId, reason: String, is_timeout: bool, now_ms: i64, step: &mut Step) {
         let Some(entry) = self.tasks.get_mut(&id) else { return };
         entry.task.state = OperationState::Failed;
         if entry.task.on_failure.is_ignored() {
             step.events.extend(report::failure_ignored(&entry.task));
             let instance = instance(&entry.task);
-            self.note_ignored_failure(instance, &reason);
+            self.note_ignored_failure(instance, is_timeout);
             self.abandon(id);
             return self.remove(id, step);
         }
@@ -393,6 +397,7 @@ impl Engine {
         };
         if let Some(subgraph) = self.tasks.get_mut(&parent) {
             subgraph.failure.get_or_insert(reason);
+            subgraph.task.has_timed_out |= is_timeout;
         }
         // Tasks of the failed subgraph that have not started never will.
         for member in self.members.get(&parent).into_iter().flatten() {
@@ -433,6 +438,7 @@ impl Engine {
         let (Some(reason), true, parent) = (entry.failure.clone(), is_idle, entry.task.parent) else {
             return;
         };
+        let is_timeout = entry.task.has_timed_out;
         let next = self.plan_lifecycle_retry(id, ids);
         let state = if next.is_some() {
             OperationState::Rescheduled
@@ -443,7 +449,7 @@ impl Engine {
             task: id,
             state,
             result: None,
-            error: Some(serde_json::json!({"message": reason})),
+            error: Some(serde_json::json!({"message": reason, "is_timeout": is_timeout})),
         });
         self.count_running(parent, -1);
         match next {
@@ -452,7 +458,7 @@ impl Engine {
                 self.replace_subgraph(id, next);
             }
             None => {
-                self.fail(id, reason, now_ms, step);
+                self.fail(id, reason, is_timeout, now_ms, step);
                 self.finish_failed_subgraph(parent, now_ms, ids, step);
             }
         }

@@ -49,6 +49,7 @@ impl Engine {
             dependencies: Vec::new(),
             state: OperationState::Pending,
             failure: None,
+            has_timed_out: false,
             ..task.clone()
         })
     }

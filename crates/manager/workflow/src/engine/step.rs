@@ -36,6 +36,8 @@ pub enum FailureKind {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Failure {
     pub kind: FailureKind,
+    /// Whether the operation was killed after its timeout.
+    pub is_timeout: bool,
     /// Seconds until the next attempt, if the operation specified a delay.
     pub retry_after: Option<f64>,
     /// `<Type>: <message>`.

@@ -204,6 +204,7 @@ impl World {
             FailureKind::Retry,
         ];
         let failure = Failure {
+            is_timeout: false,
             kind: *kinds.choose(&mut self.random).unwrap(),
             retry_after: None,
             text: "E: no".into(),

@@ -145,6 +145,7 @@ fn run(
                 None => engine.succeeded(id, Value::Null),
                 Some(kind) => {
                     let failure = Failure {
+                        is_timeout: false,
                         kind,
                         retry_after: None,
                         text: "E: no".into(),

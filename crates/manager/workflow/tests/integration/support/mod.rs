@@ -80,6 +80,7 @@ pub fn run_phase(
             let attempt = format!("{}:{short}", operation.instance);
             if fail(&attempt) {
                 let failure = Failure {
+                    is_timeout: false,
                     kind: FailureKind::NonRecoverable,
                     retry_after: None,
                     text: "E: no".into(),
