@@ -64,7 +64,7 @@ impl ApiRequest {
         }
         let body = to_bytes(body, limit).await.map_err(|error| {
             let cause = std::error::Error::source(&error);
-            let too_large = cause.is_some_and(|cause| cause.to_string().contains("limit"));
+            let too_large = cause.is_some_and(|cause| cause.is::<http_body_util::LengthLimitError>());
             if too_large {
                 ApiError::BodyTooLarge(limit as u64 + 1, limit)
             } else {

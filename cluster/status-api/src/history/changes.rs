@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use conclave_consensus::{IrreversibleStep, StepKind};
-use conclave_status::{Cause, CauseCode};
+use conclave_status::{Cause, CauseCode, Severity};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -165,7 +165,10 @@ impl Summary {
         }
         if let Some((id, has_passed)) = new.drill.filter(|_| self.drill != new.drill) {
             let text = format!("drill {id} {}", if has_passed { "passed" } else { "failed" });
-            events.push(event(EventKind::DrillFinished, "cluster", text));
+            events.push(HistoryEvent {
+                severity: (!has_passed).then_some(Severity::Warning),
+                ..event(EventKind::DrillFinished, "cluster", text)
+            });
         }
         events
     }

@@ -61,7 +61,7 @@ pub struct HistoryEvent {
     pub text: String,
     /// The code of a cause that started or ended.
     pub code: Option<CauseCode>,
-    /// The severity of that code.
+    /// The severity of that code, or `warning` for a failed drill.
     pub severity: Option<Severity>,
     /// The kind of an irreversible step, such as `node_removed`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

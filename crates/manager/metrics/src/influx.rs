@@ -153,7 +153,7 @@ impl Influx {
             )
             .await?
         {
-            (200, response) if !response.contains("\"error\"") => Ok(()),
+            (200, response) if has_succeeded(&response) => Ok(()),
             (_, response) => Err(MetricsError::Rejected(response.trim().to_owned())),
         }
     }
@@ -288,6 +288,22 @@ fn replace_database(response: &str, database: &str, alias: &str) -> Result<Strin
         return Err(MetricsError::Rejected(message));
     }
     Ok(response.replace(database, alias))
+}
+
+/// InfluxDB's response to a query, or its result for one statement.
+#[derive(serde::Deserialize)]
+struct QueryOutcome {
+    error: Option<String>,
+    #[serde(default)]
+    results: Vec<QueryOutcome>,
+}
+
+/// Returns whether all statements of a query have succeeded.
+fn has_succeeded(response: &str) -> bool {
+    let Ok(outcome) = serde_json::from_str::<QueryOutcome>(response) else {
+        return false;
+    };
+    outcome.error.is_none() && outcome.results.iter().all(|result| result.error.is_none())
 }
 
 /// Parses InfluxDB's response to a write that it did not store completely.

@@ -86,19 +86,42 @@ fn keys(value: &Value) -> Value {
 
 /// Returns a value in a form that is safe to store. A rejected request is recorded too, so the value can be anything.
 pub(crate) fn storable(value: &Value) -> Value {
-    let text = value.to_string();
-    let has_credentials = |after_scheme: &str| after_scheme.split('"').next().is_some_and(|url| url.contains('@'));
-    if text.split("://").skip(1).any(has_credentials) {
+    if any_string(value, has_url_credentials) {
         return HIDDEN.into();
     }
+    let text = value.to_string();
     if text.len() > MAX_FIELD_BYTES {
         return format!("{}…", &text[..text.floor_char_boundary(MAX_FIELD_BYTES)]).into();
     }
     // PostgreSQL cannot store NUL, and a deeply nested value would make the list unreadable for JSON parsers.
-    if text.contains("\\u0000") || text.matches(['[', '{']).count() > 100 {
+    if any_string(value, |string| string.contains('\0')) || depth(value) > 100 {
         return text.into();
     }
     value.clone()
+}
+
+fn has_url_credentials(text: &str) -> bool {
+    text.split_once("://").is_some_and(|(_, rest)| rest.contains('@'))
+}
+
+/// Returns whether a string or a key at any depth matches.
+fn any_string(value: &Value, is_match: fn(&str) -> bool) -> bool {
+    match value {
+        Value::String(text) => is_match(text),
+        Value::Array(items) => items.iter().any(|item| any_string(item, is_match)),
+        Value::Object(fields) => fields
+            .iter()
+            .any(|(key, field)| is_match(key) || any_string(field, is_match)),
+        _ => false,
+    }
+}
+
+fn depth(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
+        Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
+        _ => 0,
+    }
 }
 
 #[cfg(test)]
@@ -119,6 +142,7 @@ mod tests {
             "name": "\"a\\u0000\"",
         });
         assert_eq!(Value::from(audit.select(&request)), expected);
+        assert_eq!(storable(&json!(["ldap://a:se\"cret@host"])), HIDDEN);
         assert!(storable(&json!("é".repeat(10_000))).to_string().len() < MAX_FIELD_BYTES + 10);
     }
 }

@@ -42,8 +42,9 @@ struct HistoryEvent {
 impl HistoryEvent {
     fn icon(&self) -> (StatusIcon, &'static str) {
         match self.kind.as_str() {
-            "cause_started" if self.severity == Some(Severity::Warning) => (StatusIcon::Warning, "warning"),
-            "drill_finished" if !self.text.ends_with("passed") => (StatusIcon::Warning, "warning"),
+            "cause_started" | "drill_finished" if self.severity == Some(Severity::Warning) => {
+                (StatusIcon::Warning, "warning")
+            }
             "node_down" | "cause_started" => (StatusIcon::Failed, "problem"),
             _ => (StatusIcon::Succeeded, "completed"),
         }
