@@ -235,6 +235,11 @@ fn current() -> Option<Arc<Tracker>> {
     CURRENT.try_with(Arc::clone).ok()
 }
 
+/// Returns whether the caller runs in the task of a background job.
+pub fn is_in_job() -> bool {
+    current().is_some_and(|tracker| tracker.job.is_some())
+}
+
 /// Awaits a step that may take up to `limit`, in addition to the task's own limit. Its duration does not count towards
 /// that limit.
 pub async fn allow<F: Future>(limit: Duration, step: F) -> F::Output {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use conclave_runtime::FailureTimeout;
 use deadpool::managed::{self, Metrics, PoolError, RecycleError, RecycleResult};
 use deadpool_postgres::ClientWrapper;
+use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio_postgres::NoTls;
 
@@ -17,6 +18,7 @@ use crate::StoreError;
 use crate::connection_checks::ConnectionChecks;
 use crate::connector::{Connector, describe_error};
 use crate::identity::{IdentityGuard, check_connection};
+use crate::promotion::Promotion;
 use crate::warm_sessions::{WarmSessions, activate};
 
 /// Planner settings for each session. A cached plan may have been created for a table of ten rows that now has a
@@ -103,6 +105,7 @@ pub(crate) struct ConnectionManager {
     counts: Mutex<Counts>,
     pub(crate) checks: ConnectionChecks,
     pub(crate) warm: WarmSessions,
+    pub(crate) promotion: Promotion,
     guard: Option<Arc<dyn IdentityGuard>>,
 }
 
@@ -113,6 +116,7 @@ impl ConnectionManager {
             counts: Mutex::default(),
             checks: ConnectionChecks::new(),
             warm: WarmSessions::default(),
+            promotion: Promotion::default(),
             guard,
         }
     }
@@ -175,7 +179,7 @@ impl managed::Manager for ConnectionManager {
         let client = tokio::select! {
             biased;
             session = self.warm.take_promoted() => self.adopt(session).await?,
-            connected = self.connect() => connected?,
+            connected = self.promotion.connect_after(Duration::ZERO, || self.connect().boxed()) => connected?,
         };
         self.counts.lock().open += 1;
         Ok(client)

@@ -433,8 +433,9 @@ impl Store {
     /// # Errors
     /// [`StoreError::Unavailable`] while there is no primary.
     pub async fn listen(&self) -> Result<impl Stream<Item = StoreNotification> + Send + Unpin + 'static, StoreError> {
-        use futures::StreamExt;
-        let (client, mut connection) = self.connector().connect().await?;
+        use futures::{FutureExt, StreamExt};
+        let connect = || self.connector().connect().boxed();
+        let (client, mut connection) = self.connect_after_requests(connect).await?;
         let mut messages = Box::pin(futures::stream::poll_fn(move |context| {
             connection.poll_message(context)
         }));

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use conclave_runtime::Tasks;
+use futures::FutureExt;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio_postgres::types::ToSql;
@@ -115,6 +116,11 @@ impl Store {
             client,
             statements: Mutex::default(),
         })
+    }
+
+    /// Like [`Self::probe_session`], but lets the requests that have waited for a new primary go first.
+    pub async fn probe_session_after_requests(&self) -> Result<ProbeSession, StoreError> {
+        self.connect_after_requests(|| self.probe_session().boxed()).await
     }
 
     /// Makes one round trip on a pooled connection, without a statement.

@@ -1,5 +1,6 @@
 //! One pool's sessions on the standbys. They have prepared and planned the pool's recent statements, so the first
-//! requests after a promotion wait neither for a login nor for empty caches.
+//! requests after a promotion need no login. Some versions of PostgreSQL, such as 15.18, discard the plans when they
+//! are promoted.
 //!
 //! The proxy lets such a session run no statement until it is activated on the confirmed primary. A server is named by
 //! the value of the connection parameter `options` that makes the proxy choose it.

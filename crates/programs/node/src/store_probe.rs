@@ -165,7 +165,7 @@ impl ProbeTask {
             Some(session) => session,
             None => {
                 self.probes = 0;
-                self.store.probe_session().await?
+                self.store.probe_session_after_requests().await?
             }
         };
         if self.probes.is_multiple_of(PROBES_PER_COMMIT_CHECK) {

@@ -1,9 +1,10 @@
-//! Keeps the store's warm sessions open on the standbys, and tells the store which of them has been promoted.
+//! Keeps the store's warm sessions open on the standbys, and tells the store about each change of the primary.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::database::{ChangeKind, DatabaseState};
 use conclave_consensus::Consensus;
 use conclave_postgres::{FAST_FAILOVER_VERSION, warm_session_options};
 use conclave_runtime::Tasks;
@@ -28,11 +29,47 @@ pub(crate) fn start(consensus: &Consensus, store: &Store, schema: &watch::Receiv
     tasks.spawn_job(job, warmer);
 }
 
+/// The stages of a change of the primary to which the store reacts.
+#[derive(Clone, Copy)]
+struct PrimaryProgress {
+    timeline: Option<u32>,
+    is_switching_over: bool,
+    is_promoting: bool,
+}
+
+impl PrimaryProgress {
+    fn of(database: &DatabaseState) -> Self {
+        let change = database.change.as_ref();
+        Self {
+            timeline: database.replication_config.as_ref().map(|config| config.timeline),
+            is_switching_over: change.is_some_and(|change| matches!(change.kind, ChangeKind::Switchover(_))),
+            is_promoting: change.is_some_and(|change| change.candidate.is_some()),
+        }
+    }
+
+    fn report_changes(self, previous: Self, store: &Store) {
+        if self.is_switching_over && !previous.is_switching_over {
+            store.close_surplus_connections();
+        }
+        if self.is_promoting && !previous.is_promoting {
+            store.record_promotion_start();
+        } else if previous.timeline.is_some() && self.timeline != previous.timeline {
+            store.record_promotion_end();
+        }
+    }
+}
+
 async fn follow_primary(mut states: States, store: Store) {
+    let mut previous = PrimaryProgress::of(states.borrow().database());
     loop {
-        if let Some(config) = &states.borrow_and_update().database().replication_config {
+        let database = states.borrow_and_update().database().clone();
+        // The pools must find their warm sessions before they may open new connections.
+        if let Some(config) = &database.replication_config {
             store.set_primary(&warm_session_options(config.primary));
         }
+        let current = PrimaryProgress::of(&database);
+        current.report_changes(previous, &store);
+        previous = current;
         if states.changed().await.is_err() {
             return;
         }

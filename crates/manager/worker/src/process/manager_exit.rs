@@ -13,7 +13,7 @@ use crate::{ManagerError, ManagerRequest};
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// The report is repeated, because the manager's last commit may still be in progress, and the other managers miss
 /// notifications just after a failover.
-const REPORTS: u32 = 4;
+const REPORTS: u32 = 6;
 /// After this time, a report would save little, because the leases are about to expire.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(7);
 
