@@ -25,7 +25,7 @@ use crate::coordinator::{
     failover_trigger,
 };
 use crate::service::DriverClients;
-use crate::tracking::{NodeTracker, ObserveError, predecessor_timeout};
+use crate::tracking::{AcceptedCommands, NodeTracker, ObserveError, predecessor_timeout};
 
 /// How long a driver keeps a long poll open if nothing changes.
 const LONG_POLL_WAIT: Duration = Duration::from_millis(250);
@@ -51,6 +51,7 @@ pub(crate) struct CoordinatorTask {
     drivers: DriverClients,
     consensus: Consensus,
     tracker: NodeTracker,
+    accepted: AcceptedCommands,
     /// The reference point for the times passed to the tracker.
     started: Instant,
     polls: FuturesUnordered<LongPoll>,
@@ -119,6 +120,7 @@ impl CoordinatorTask {
             drivers,
             consensus,
             tracker: NodeTracker::default(),
+            accepted: AcceptedCommands::default(),
             started: Instant::now(),
             polls: FuturesUnordered::new(),
             in_flight: BTreeSet::new(),
@@ -269,7 +271,7 @@ impl CoordinatorTask {
         let mut performing = std::pin::pin!(perform_action(&drivers, action));
         loop {
             tokio::select! {
-                result = &mut performing => return result,
+                result = &mut performing => return result.map(drop),
                 Some(response) = self.polls.next() => self.handle_poll_result(response),
             }
         }
@@ -300,7 +302,7 @@ impl CoordinatorTask {
                 timeout_scale: timeout_scale().into(),
             },
         };
-        let actions = decide(&view);
+        let mut actions = decide(&view);
         let trigger = failover_trigger(&view, &actions);
         if let Some(preparation) = self.switchover_preparation(database, &actions) {
             self.run_while_polling(&preparation).await?;
@@ -313,16 +315,20 @@ impl CoordinatorTask {
             tracing::Span::none,
             |change| tracing::info_span!("replication_change", epoch = change.epoch, kind = ?change.kind),
         );
+        let changing = database.replication_config.is_none() || database.change.is_some() || !actions.is_empty();
+        self.accepted.remove_from(now, &mut actions);
         let performing = join_all(actions.iter().map(|action| perform_action(&drivers, action)));
         let results = performing.instrument(span).await;
-        let changing = database.replication_config.is_none() || database.change.is_some() || !actions.is_empty();
         self.delay = match (changing, self.tracker.is_healthy()) {
             (true, _) => CHANGE_INTERVAL,
             (false, false) => DEGRADED_INTERVAL,
             (false, true) => IDLE_INTERVAL,
         };
-        for result in results {
-            result.map_err(|error| format!("a replication change step failed: {error}"))?;
+        for (action, result) in actions.into_iter().zip(results) {
+            let is_accepted = result.map_err(|error| format!("a replication change step failed: {error}"))?;
+            if is_accepted {
+                self.accepted.record(now, action);
+            }
         }
         if let Some((timeline, trigger)) = trigger {
             let recording = record_trigger(self.consensus.clone(), timeline, trigger);
@@ -346,7 +352,8 @@ async fn record_trigger(consensus: Consensus, timeline: u32, trigger: FailoverTr
     }
 }
 
-async fn perform_action(drivers: &DriverClients, action: &Action) -> Result<(), ConsensusError> {
+/// Returns `false` if a node did not accept its command.
+async fn perform_action(drivers: &DriverClients, action: &Action) -> Result<bool, ConsensusError> {
     match action {
         Action::Propose(command) => {
             tracing::info!(?command, "replication change step");
@@ -357,8 +364,9 @@ async fn perform_action(drivers: &DriverClients, action: &Action) -> Result<(), 
             // This is a failure of that node, whose database has its own cause in the status.
             if let Err(error) = drivers.command(*node, order).await {
                 tracing::debug!(%node, ?order, %error, "a node did not accept a database command; retrying");
+                return Ok(false);
             }
         }
     }
-    Ok(())
+    Ok(true)
 }

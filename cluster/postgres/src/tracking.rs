@@ -8,7 +8,7 @@ use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::ReplicationChange;
 use conclave_runtime::FailureTimeout;
 
-use crate::coordinator::{NodeObservation, Observation, Role};
+use crate::coordinator::{Action, NodeObservation, Observation, Role};
 
 /// The silence after which a leader that a majority has replaced also counts as a lost database node.
 const REPLACED_LEADER_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(650);
@@ -27,6 +27,29 @@ pub(crate) fn predecessor_timeout(silence: Duration) -> Option<Duration> {
     }
     let remaining = REPLACED_LEADER_TIMEOUT.get().saturating_sub(silence);
     Some(remaining.max(MIN_RESPONSE_TIME.get()))
+}
+
+/// The commands that the drivers have just accepted. Each decision repeats a command until it has taken effect, and
+/// waiting for the responses to those repetitions would delay the next step. Omitting one is as safe as losing it.
+#[derive(Debug, Default)]
+pub(crate) struct AcceptedCommands(Vec<(Action, Duration)>);
+
+impl AcceptedCommands {
+    /// A driver that restarts forgets a command that is not an epoch promise.
+    const REPEAT_AFTER: Duration = Duration::from_millis(100);
+
+    pub(crate) fn record(&mut self, now: Duration, action: Action) {
+        if matches!(action, Action::SendCommand(..)) {
+            self.0.push((action, now));
+        }
+    }
+
+    /// Removes the commands that need not be sent again yet.
+    pub(crate) fn remove_from(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        self.0
+            .retain(|(_, accepted_at)| now < *accepted_at + Self::REPEAT_AFTER);
+        actions.retain(|action| self.0.iter().all(|(accepted, _)| accepted != action));
+    }
 }
 
 /// The reason why a driver did not respond.
@@ -177,6 +200,19 @@ fn millis(time: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_accepted_command_is_repeated_only_after_a_delay() {
+        let hold = |node, epoch| Action::SendCommand(NodeId(node), crate::coordinator::DriverCommand::Hold { epoch });
+        let mut accepted = AcceptedCommands::default();
+        accepted.record(Duration::ZERO, hold(1, 7));
+        let all = [hold(1, 7), hold(1, 8), hold(2, 7)];
+        for (now, expected) in [(Duration::ZERO, &all[1..]), (AcceptedCommands::REPEAT_AFTER, &all[..])] {
+            let mut actions = all.to_vec();
+            accepted.remove_from(now, &mut actions);
+            assert_eq!(actions, expected);
+        }
+    }
 
     #[test]
     fn only_a_prompt_election_after_a_timeout_shortens_the_wait() {

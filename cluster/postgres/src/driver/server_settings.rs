@@ -170,8 +170,8 @@ fn render(programs: &Programs, node_name: &str, quorum: &SyncQuorum, parameters:
         ("max_slot_wal_keep_size", "2GB".into()),
         ("wal_receiver_timeout", replication_timeout.clone()),
         ("wal_sender_timeout", replication_timeout),
-        // A promotion can sleep for this long. The upstream socket delays repeated attempts.
-        ("wal_retrieve_retry_interval", "10ms".into()),
+        // A standby without a manager forks and logs at this rate. A promotion does not wait for it: see `promote`.
+        ("wal_retrieve_retry_interval", "100ms".into()),
         // A promotion would rename and sync every recycled segment.
         ("wal_recycle", "off".into()),
         ("recovery_target_timeline", "latest".into()),

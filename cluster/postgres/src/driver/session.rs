@@ -165,6 +165,12 @@ const ACTIVITY_SQL: &str = "
         current_setting('max_connections')::int
     FROM pg_stat_get_activity(NULL)";
 
+/// Returns whether the server is still in recovery. A promotion soon after the end of the stream first sleeps for the
+/// rest of `wal_retrieve_retry_interval`, and the reload signal ends that sleep.
+const PROMOTION_POLL_SQL: &str = "
+    SELECT pg_is_in_recovery(),
+        (SELECT pg_reload_conf() FROM pg_stat_get_activity(NULL) WHERE wait_event = 'RecoveryRetrieveRetryInterval')";
+
 /// Awaits a query that a working server answers at once.
 async fn quickly<T>(
     what: &'static str,
@@ -485,7 +491,7 @@ impl Session {
         while Instant::now() < deadline {
             let row = self
                 .client
-                .query_typed_one("SELECT pg_is_in_recovery()", &[])
+                .query_typed_one(PROMOTION_POLL_SQL, &[])
                 .await
                 .map_err(DatabaseError::query("wait for the promotion"))?;
             if !row.get::<_, bool>(0) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use conclave_cluster_state::database::DatabaseState;
+use conclave_cluster_state::database::{ChangeKind, DatabaseState};
 use conclave_cluster_state::{NodeCondition, NodeId};
 use conclave_runtime::process::StartGuard;
 use conclave_runtime::{Backoff, FailureTimeout, Shutdown, Tasks, allow_blocking, progress};
@@ -20,7 +20,7 @@ use super::server_settings::SyncQuorum;
 use super::session::{ServerState, Session};
 use super::settings_sync::SettingsSync;
 use super::stream_check::ServerSample;
-use super::{Shared, is_switchover_in_progress, repair};
+use super::{Shared, repair};
 use crate::{DatabaseError, FAST_FAILOVER_VERSION, SegmentSize};
 
 /// Polling interval once the server has reached its goal. Urgent events wake the task earlier.
@@ -83,7 +83,9 @@ impl DriverTask {
         let idle = matches!(result, Ok(true));
         self.report_error(result.err());
         // During a switchover, clients wait until the successor reports that it has received all WAL.
-        let urgent = is_switchover_in_progress(&database)
+        let change = database.change.as_ref();
+        let is_successor = change.is_some_and(|change| change.kind == ChangeKind::Switchover(self.shared.me));
+        let urgent = is_successor
             || matches!(
                 goal,
                 Goal::Standby { upstream: None, .. } | Goal::Promote { .. } | Goal::Drain { .. }

@@ -14,7 +14,6 @@ mod channel_binding;
 mod forwarding;
 mod origin;
 mod protocol;
-mod reconnect_limit;
 mod startup;
 mod warm_session;
 
@@ -39,7 +38,6 @@ use forwarding::forward_bidirectional;
 pub(crate) use forwarding::{
     Clients, ProtocolState, SHUTTING_DOWN_MESSAGE, forward_client, reject_client, send_termination_error,
 };
-use reconnect_limit::ReconnectLimit;
 pub(crate) use startup::Acceptor;
 pub use warm_session::warm_session_options;
 
@@ -287,13 +285,9 @@ fn start_upstream(
     let shutdown = tasks.shutdown();
     tasks.spawn_event_loop("database upstream", async move {
         let mut listener = conclave_net::Acceptor::new("database upstream", listener);
-        let mut limit = ReconnectLimit::default();
         while let Some(stream) = shutdown.run_until(listener.next_connection()).await {
             if from_server {
                 context.driver.record_wal_request();
-                if let Some(delay) = limit.delay(Instant::now()) {
-                    tokio::time::sleep(delay).await;
-                }
             }
             let context = context.clone();
             let shutdown = shutdown.clone();
@@ -331,8 +325,15 @@ async fn connect_upstream(
     gates: &mut watch::Receiver<Gates>,
 ) -> Option<(NodeId, PeerStream)> {
     let node = gates.borrow_and_update().upstream?;
-    let peer = connect_to_relay(context, node, &[FOR_REPLICATION]).await.ok()?;
-    Some((node, peer))
+    // The previous primary may respond late or never, which must not delay the connection to its successor.
+    let mut changes = gates.clone();
+    let replaced = async {
+        let _changed_or_stopping = changes.wait_for(|gates| gates.upstream != Some(node)).await;
+    };
+    tokio::select! {
+        connected = connect_to_relay(context, node, &[FOR_REPLICATION]) => Some((node, connected.ok()?)),
+        () = replaced => None,
+    }
 }
 
 /// Retries until it is connected to the upstream. A server whose connection is rejected only reconnects after a delay,
@@ -479,7 +480,12 @@ async fn proxy(context: &ListenerContext, client: TcpStream, mut routes: watch::
                 Err(error) => last_error = error.to_string(),
             }
         }
-        let _changed_or_waited = tokio::time::timeout(RETRY_INTERVAL, routes.changed()).await;
+        // A client that has given up must not cost the new primary a process.
+        tokio::select! {
+            biased;
+            () = client.wait_for_disconnect() => return,
+            _changed_or_waited = tokio::time::timeout(RETRY_INTERVAL, routes.changed()) => {}
+        }
     }
     reject_client(&mut client, &last_error).await;
 }

@@ -189,6 +189,20 @@ impl<S> AcceptedClient<S> {
     }
 }
 
+impl<S: AsyncRead + AsyncWrite + Unpin> AcceptedClient<S> {
+    /// Returns when a client that has not been forwarded yet closes its connection. Bytes that it sends are kept.
+    pub(super) async fn wait_for_disconnect(&mut self) {
+        let mut buffer = [0; 256];
+        while self.startup_message.len() < MAX_STARTUP_BYTES as usize {
+            match self.stream.read(&mut buffer).await {
+                Ok(0) | Err(_) => return,
+                Ok(length) => self.startup_message.extend(&buffer[..length]),
+            }
+        }
+        std::future::pending().await
+    }
+}
+
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for AcceptedClient<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -239,6 +253,20 @@ mod tests {
         bootstrap_cluster(&options).unwrap();
         let identity = NodeIdentity::load(&identity_dir(dir.path())).unwrap();
         Acceptor::new(&identity, crate::RESERVED_USERS).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_waiting_client_keeps_its_bytes_until_it_disconnects() {
+        use futures::FutureExt;
+        let (mut sender, stream) = tokio::io::duplex(64);
+        let mut client = AcceptedClient::new(Either::Left(stream), b"startup".to_vec());
+        sender.write_all(b", more").await.unwrap();
+        assert!(client.wait_for_disconnect().now_or_never().is_none());
+        drop(sender);
+        client.wait_for_disconnect().await;
+        let mut received = String::new();
+        client.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "startup, more");
     }
 
     fn message(code: u32, rest: &[u8]) -> Vec<u8> {
