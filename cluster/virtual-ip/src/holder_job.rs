@@ -13,9 +13,9 @@ use conclave_status::{CauseCode, Problem};
 use tokio::sync::watch;
 
 use crate::VirtualIpError;
-use crate::decide::{ASSIGNMENT, Action, CONFIRMATION_TIMEOUT, Holder, LIFETIME, Observation};
+use crate::decide::{ASSIGNMENT, Action, Admission, CONFIRMATION_TIMEOUT, Holder, LIFETIME, Observation};
 use crate::handle::{LocalStatus, Placement, VirtualIp, VirtualIpOptions};
-use crate::kernel::Interface;
+use crate::kernel::{DeferredConnections, Interface};
 use crate::serving::Listeners;
 
 /// The name of the job.
@@ -36,6 +36,7 @@ pub(crate) struct HolderJob {
     started: Instant,
     placement: Placement,
     held: Option<(Interface, Listeners)>,
+    deferred: Option<DeferredConnections>,
     probed_at: Option<Instant>,
     /// The problem that the last probe has found.
     conflict: Option<Problem>,
@@ -49,6 +50,7 @@ impl Work for HolderJob {
     async fn round(&mut self) -> RoundResult {
         let result = self.reconcile().await;
         self.handle.local.send_replace(self.status());
+        self.forward_deferred_connections().await;
         result.map(|()| Round::Done)
     }
 
@@ -83,6 +85,7 @@ impl HolderJob {
             started: Instant::now(),
             placement: Placement::default(),
             held: None,
+            deferred: None,
             probed_at: None,
             conflict: None,
             failure: None,
@@ -179,10 +182,7 @@ impl HolderJob {
             let performed = match action {
                 Action::Renew => self.renew(interface).await,
                 Action::Announce => blocking(move || interface.announce()).await,
-                Action::SetAdmission(admission) => match &self.held {
-                    Some((_, listeners)) => listeners.set_admission(admission),
-                    None => Ok(()),
-                },
+                Action::SetAdmission(admission) => self.set_admission(admission, interface).await,
                 Action::Release => self.release().await,
                 Action::HandOver(next) => {
                     let command = ASSIGNMENT.put_if_unchanged(&state, &next);
@@ -238,6 +238,36 @@ impl HolderJob {
         };
         self.held = Some((interface.clone(), listeners));
         blocking(move || interface.renew()).await
+    }
+
+    async fn set_admission(&mut self, admission: Admission, interface: Interface) -> Result<(), VirtualIpError> {
+        self.deferred = None;
+        if admission == Admission::Closed && self.placement.assignment.successor.is_some() {
+            match blocking(move || DeferredConnections::collect(&interface)).await {
+                Ok(deferred) => self.deferred = Some(deferred),
+                Err(error) => tracing::warn!(%error, "new connections to the virtual IP must retry after its move"),
+            }
+        }
+        match &self.held {
+            Some((_, listeners)) => listeners.set_admission(admission),
+            None => Ok(()),
+        }
+    }
+
+    /// Passes the deferred connections to the successor, once this node has released the address.
+    async fn forward_deferred_connections(&mut self) {
+        let Some(deferred) = self.deferred.take_if(|_| self.held.is_none()) else {
+            return;
+        };
+        let forward = move || {
+            deferred
+                .forward()
+                .map_err(VirtualIpError::system("forward the deferred connections"))
+        };
+        match blocking(forward).await {
+            Ok(count) => tracing::info!(count, "forwarded new connections to the next holder of the virtual IP"),
+            Err(error) => tracing::warn!(%error, "new connections to the virtual IP must retry after its move"),
+        }
     }
 
     /// Removes the address before it closes the listeners, so that the kernel refuses no connection.

@@ -28,7 +28,7 @@ pub(crate) enum Admission {
     Open,
     /// Each connection closes after its current request.
     Draining,
-    /// New connections are also deferred, so that the clients' kernels retry them at the successor.
+    /// New connections are also deferred, until the successor has the address.
     Closed,
 }
 

@@ -1,6 +1,7 @@
 //! The virtual IP on this machine's network interface. All functions of this module block.
 
 mod capabilities;
+mod deferred_connections;
 mod neighbours;
 mod netlink;
 
@@ -8,6 +9,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 pub use capabilities::WithheldCapabilities;
+pub(crate) use deferred_connections::DeferredConnections;
 
 use crate::VirtualIpError;
 use crate::decide::LIFETIME;

@@ -73,7 +73,7 @@ pub(super) fn probe(link: &Link, address: IpAddr, count: u32) -> io::Result<BTre
     Ok(claimants)
 }
 
-fn open_socket(link: &Link, address: IpAddr) -> io::Result<Socket> {
+pub(super) fn open_socket(link: &Link, address: IpAddr) -> io::Result<Socket> {
     let socket = if address.is_ipv4() {
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
         socket.bind(&arp_broadcast(link))?;
@@ -103,16 +103,22 @@ fn arp_request(link: &Link, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     .concat()
 }
 
-#[expect(unsafe_code, reason = "socket2 has no safe constructor for a link-layer address")]
 fn arp_broadcast(link: &Link) -> SockAddr {
+    link_address(link, libc::ETH_P_ARP as u16, [0xff; 6])
+}
+
+#[expect(unsafe_code, reason = "socket2 has no safe constructor for a link-layer address")]
+pub(super) fn link_address(link: &Link, ether_type: u16, mac: MacAddress) -> SockAddr {
+    let mut padded_mac = [0; 8];
+    padded_mac[..mac.len()].copy_from_slice(&mac);
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
-        sll_protocol: (libc::ETH_P_ARP as u16).to_be(),
+        sll_protocol: ether_type.to_be(),
         sll_ifindex: link.index.cast_signed(),
         sll_hatype: 0,
         sll_pkttype: 0,
         sll_halen: 6,
-        sll_addr: [0xff; 8],
+        sll_addr: padded_mac,
     };
     let mut storage = SockAddrStorage::zeroed();
     // SAFETY: `sockaddr_ll` is a socket address type of this platform, and the family and the length belong to it.
@@ -127,7 +133,7 @@ fn multicast(link: &Link, group: Ipv6Addr) -> SockAddr {
 }
 
 /// Returns the sender's MAC address if a packet says that the sender has `address`.
-fn claimant(packet: &[u8], address: IpAddr) -> Option<MacAddress> {
+pub(super) fn claimant(packet: &[u8], address: IpAddr) -> Option<MacAddress> {
     match address {
         IpAddr::V4(address) => {
             let sender = packet.strip_prefix(&ARP_HEADER)?.get(ARP_REQUEST.len()..)?;

@@ -1,6 +1,7 @@
 //! The virtual IP, as a client in another network namespace sees it.
 
 mod capabilities;
+mod handover;
 mod testbed;
 
 use std::process::Stdio;

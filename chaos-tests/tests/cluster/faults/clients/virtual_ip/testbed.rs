@@ -141,7 +141,7 @@ impl Testbed<'_> {
         self.fail(&format!("timed out waiting for {description}"))
     }
 
-    fn fail(&self, reason: &str) -> ! {
+    pub(super) fn fail(&self, reason: &str) -> ! {
         for node in 1..=3 {
             for line in self.test.log(node).lines().filter(|line| line.contains("virtual IP")) {
                 eprintln!("node{node}: {line}");
