@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use conclave_cluster_state::NodeRecord;
+use conclave_cluster_state::{NodeId, NodeRecord};
 use conclave_net::HttpsClient;
 use conclave_runtime::{FailureTimeout, Shutdown};
 use futures::future::join_all;
@@ -115,13 +115,11 @@ impl<'a> Probes<'a> {
     }
 
     /// Writes through every node and through the users' address. The times count from `started`.
-    ///
-    /// If the fault affects this machine, `relay` sends the requests to the virtual IP. A failed holder's kernel keeps
-    /// the address for some seconds, so a client on that machine would see a longer pause than any user.
     pub(crate) async fn write_until(
         &self,
         started: Instant,
-        relay: Option<&NodeRecord>,
+        own: NodeId,
+        target: NodeId,
         finished: &Shutdown,
     ) -> StepWrites {
         let mut node_writers = Vec::new();
@@ -130,17 +128,36 @@ impl<'a> Probes<'a> {
         }
         let user_writer = async {
             let address = self.user_address.as_ref()?;
-            let path = match relay {
-                Some(node) if address.is_virtual_ip => ProbePath::Relayed(address, node),
-                _ => ProbePath::Users(address),
-            };
-            Some(self.write_through(path, started, finished).await)
+            let mut writers = Vec::new();
+            for path in self.user_paths(address, own, target) {
+                writers.push(self.write_through(path, started, finished));
+            }
+            Some(join_all(writers).await.concat())
         };
         let (by_node, users) = tokio::join!(join_all(node_writers), user_writer);
         StepWrites {
             nodes: by_node.concat(),
             users,
         }
+    }
+
+    /// Returns the paths to the users' address while the node `target` has a fault or becomes active.
+    ///
+    /// A client on the old or the new holder of the virtual IP sees a longer pause than any user, because its kernel
+    /// treats that address as local. Of two nodes other than the target, at least one is neither.
+    fn user_paths<'b>(&'b self, address: &'b UserAddress, own: NodeId, target: NodeId) -> Vec<ProbePath<'b>> {
+        if !address.is_virtual_ip || self.nodes.len() == 1 {
+            return vec![ProbePath::Users(address)];
+        }
+        let mut paths = Vec::new();
+        for node in self.nodes.iter().filter(|node| node.id != target).take(2) {
+            if node.id == own {
+                paths.push(ProbePath::Users(address));
+            } else {
+                paths.push(ProbePath::Relayed(address, node));
+            }
+        }
+        paths
     }
 
     async fn write_through(&self, path: ProbePath<'_>, started: Instant, finished: &Shutdown) -> Vec<Write> {

@@ -253,9 +253,7 @@ impl Run<'_> {
             let workload = self.workload.as_ref()?;
             Some((workload, workload.repeat_until(&finished).await))
         };
-        let other_node = self.nodes.iter().find(|node| node.id != target.id);
-        let relay = other_node.filter(|_| target.id == self.own.id);
-        let writing = self.probes.write_until(self.started, relay, &finished);
+        let writing = self.probes.write_until(self.started, self.own.id, target.id, &finished);
         let (writes, (observation, end), workflows) = tokio::join!(writing, faulting, workflows);
         let observation = observation?;
         writes.summarize(start, end, report);
