@@ -56,7 +56,7 @@ impl BackupDir {
         section
     }
 
-    fn config(&self, more: Value) -> Map<String, Value> {
+    pub(crate) fn config(&self, more: Value) -> Map<String, Value> {
         let mut config = database_only();
         config.insert("backup".into(), self.section(more));
         config

@@ -1,5 +1,7 @@
 //! Data stored by release 3 (commit 776fbdeb), which added working directories, components, drills and backups.
 
+use std::path::PathBuf;
+
 use conclave_chaos_tests::{Quiet, TestCluster, database_only, package_dir, wait_for};
 use serde_json::{Map, Value, json};
 
@@ -47,11 +49,8 @@ async fn its_backup_is_restored_on_a_new_machine() {
     restore_recorded_backup(3).await;
 }
 
-pub(super) async fn restore_recorded_backup(release: u8) {
-    if !super::can_open_releases() {
-        return;
-    }
-    let test = TestCluster::minimal(1).await;
+/// Makes a release's recorded backups the target of node 1, and wipes that node. Returns the target's directory.
+pub(super) async fn wipe_and_use_recorded_backups(test: &TestCluster, release: u8) -> PathBuf {
     let archive = package_dir().join(format!("released/{release}/cluster.tar.xz"));
     let mut tar = std::process::Command::new("tar");
     tar.arg("-xf")
@@ -59,15 +58,24 @@ pub(super) async fn restore_recorded_backup(release: u8) {
         .args(["released/backups", "released/passphrase"]);
     assert!(tar.current_dir(test.dir()).status().unwrap().success());
     let released = test.dir().join("released");
-    let read_target_file = || std::fs::read(released.join("backups/target.json")).ok();
-    let target_file = read_target_file();
     set_section(
-        &test,
+        test,
         1,
         &json!({"target": released.join("backups"), "passphrase_file": released.join("passphrase")}),
     );
     test.cluster.down(false, &Quiet).await.unwrap();
     std::fs::remove_dir_all(test.cluster.node(1).data_dir).unwrap();
+    released.join("backups")
+}
+
+pub(super) async fn restore_recorded_backup(release: u8) {
+    if !super::can_open_releases() {
+        return;
+    }
+    let test = TestCluster::minimal(1).await;
+    let target = wipe_and_use_recorded_backups(&test, release).await;
+    let read_target_file = || std::fs::read(target.join("target.json")).ok();
+    let target_file = read_target_file();
     let run = |arguments: &[&str]| test.conclave(1, arguments).unwrap_or_else(|error| test.fail(&error));
     assert_eq!(run(&["backup", "restore"])["undecryptable_values"], json!([]));
     test.cluster.start(1).await.unwrap();
