@@ -22,6 +22,7 @@ mod list;
 mod list_cache;
 mod list_filter;
 mod maintenance;
+mod object;
 mod openapi;
 mod reply;
 mod retry;

@@ -172,8 +172,19 @@ impl<T: View> Selection<T> {
     where
         T: Model,
     {
+        self.fetch_included_with(session, &[]).await
+    }
+
+    /// Like [`Self::fetch_included`], with further fields that the handler needs.
+    pub(crate) async fn fetch_included_with(&self, session: &Session, needed: &[&str]) -> Result<Page<JsonText>>
+    where
+        T: Model,
+    {
         let mut query = self.resolve(session).await?;
-        query.fields = self.include::<T>()?.into_fields();
+        query.fields = self.include::<T>()?.fields().map(<[String]>::to_vec);
+        if let Some(fields) = &mut query.fields {
+            fields.extend(needed.iter().map(|field| (*field).to_owned()));
+        }
         Ok(session.store.list_unparsed(self.resource, &query).await?)
     }
 

@@ -103,8 +103,13 @@ impl Include {
         Ok(Self(Some(parameter.split(',').map(str::to_owned).collect())))
     }
 
-    pub(crate) fn into_fields(self) -> Option<Vec<String>> {
-        self.0
+    pub(crate) fn fields(&self) -> Option<&[String]> {
+        self.0.as_deref()
+    }
+
+    /// Returns whether there is a parameter, and it names none of these fields.
+    pub(crate) fn omits(&self, fields: &[&str]) -> bool {
+        fields.iter().all(|field| self.names(field) == Some(false))
     }
 
     /// Returns whether the parameter names this field, or `None` if there is no parameter.

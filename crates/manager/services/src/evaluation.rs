@@ -1,7 +1,7 @@
 //! Evaluates intrinsic functions: in outputs, capabilities, properties and arbitrary values.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use conclave_blueprint::functions::{EvaluationContext, contains_calls};
@@ -9,13 +9,26 @@ use conclave_blueprint::{MemoryBudget, Value as PlanValue};
 use conclave_executor::Audience;
 use conclave_executor::{DeploymentData, Section};
 use conclave_model::{
-    DeploymentCapabilities, DeploymentId, DeploymentOutputs, EvaluateFunctions, EvaluatedFunctions, Evaluation, Node,
-    NodeId, NodeInstance, Ownership, TenantName,
+    DeploymentCapabilities, DeploymentId, DeploymentOutputs, EvaluateFunctions, EvaluatedFunctions, Evaluation, NodeId,
+    NodeInstance, TenantName,
 };
 use conclave_store::JsonText;
+use serde::Deserialize;
 use serde_json::Value;
+use serde_json::value::{RawValue, to_raw_value};
 
 use crate::{Result, Session};
+
+/// The fields that [`Session::nodes_evaluate`] needs in each node.
+pub const NODE_EVALUATION_FIELDS: &[&str] = &["id", "tenant_name", "deployment_id", "properties"];
+
+#[derive(Deserialize)]
+struct NodeProperties {
+    id: NodeId,
+    tenant_name: TenantName,
+    deployment_id: DeploymentId,
+    properties: Value,
+}
 
 /// The deployments of one page, which share a budget.
 struct LoadedDeployments {
@@ -90,19 +103,24 @@ impl Session {
     }
 
     /// Evaluates the functions in the properties of nodes, if the options ask for it.
-    /// The nodes are parsed one at a time, because their operations take eight times the memory of their text.
+    /// The other fields stay unparsed, because parsed operations take eight times the memory of their text.
     pub async fn nodes_evaluate(&self, nodes: &mut [JsonText], options: &Evaluation) -> Result<()> {
         let mut loaded = LoadedDeployments::new();
         for text in nodes {
             tokio::task::yield_now().await;
-            let mut node: Node = text.decode()?;
+            let node: NodeProperties = text.decode()?;
             if !needs_evaluation(options, &node.properties) {
                 continue;
             }
-            let data = self.load_once(&mut loaded, &node.owner, &node.deployment_id).await?;
+            let data = self
+                .load_once(&mut loaded, &node.tenant_name, &node.deployment_id)
+                .await?;
             let context = context(options._instance_context.clone(), &node.id);
-            node.properties = data.evaluate(&node.properties, &context).await?;
-            *text = JsonText(serde_json::to_string(&node)?);
+            let evaluated = data.evaluate(&node.properties, &context).await?;
+            let properties = to_raw_value(&evaluated)?;
+            let mut fields: BTreeMap<&str, &RawValue> = serde_json::from_str(&text.0)?;
+            fields.insert("properties", &properties);
+            *text = JsonText(serde_json::to_string(&fields)?);
         }
         Ok(())
     }
@@ -115,7 +133,7 @@ impl Session {
             .filter(|instance| needs_evaluation(options, &instance.runtime_properties))
         {
             let data = self
-                .load_once(&mut loaded, &instance.owner, &instance.deployment_id)
+                .load_once(&mut loaded, &instance.owner.tenant_name, &instance.deployment_id)
                 .await?;
             let context = context(Some(instance.id.to_string()), &instance.node_id);
             instance.runtime_properties = data.runtime_properties(&instance.runtime_properties, &context).await?;
@@ -126,19 +144,17 @@ impl Session {
     async fn load_once<'l>(
         &self,
         loaded: &'l mut LoadedDeployments,
-        owner: &Ownership,
+        tenant: &TenantName,
         id: &DeploymentId,
     ) -> Result<&'l DeploymentData> {
-        Ok(
-            match loaded.deployments.entry((owner.tenant_name.clone(), id.clone())) {
-                Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => {
-                    let reader = self.reader_for_tenant(&owner.tenant_name)?;
-                    let data = DeploymentData::load(&self.store, &self.secrets, reader, id, self.audience()).await?;
-                    entry.insert(data.with_budget(Arc::clone(&loaded.budget)))
-                }
-            },
-        )
+        Ok(match loaded.deployments.entry((tenant.clone(), id.clone())) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let reader = self.reader_for_tenant(tenant)?;
+                let data = DeploymentData::load(&self.store, &self.secrets, reader, id, self.audience()).await?;
+                entry.insert(data.with_budget(Arc::clone(&loaded.budget)))
+            }
+        })
     }
 }
 

@@ -10,8 +10,9 @@ use conclave_model::{DeploymentId, TenantName, Username, VisibilityLevel};
 use serde::de::DeserializeOwned;
 
 use crate::connection::Transaction;
+use crate::list::projection::view_with_fields;
 use crate::list::{ListQuery, conditions};
-use crate::{ObjectId, WritableResource};
+use crate::{JsonText, ObjectId, WritableResource};
 use crate::{Resource, Store, StoreError, TenantUser};
 
 /// The visibility of a resource, ordered from narrowest to widest.
@@ -190,8 +191,38 @@ impl Store {
         crate::connection::decode(&self.find_visible_row(resource, scope, id, "object").await?)
     }
 
+    /// Like [`Self::resource_get`], but the database builds only `fields` if they are set. The object may have others.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the object does not exist or is not visible.
+    pub async fn resource_get_fields(
+        &self,
+        resource: Resource,
+        scope: &TenantScope,
+        id: &str,
+        fields: Option<&[String]>,
+    ) -> Result<JsonText, StoreError> {
+        let projected = fields.and_then(|fields| view_with_fields(resource.view(), fields));
+        let source = projected.as_deref().unwrap_or(resource.view());
+        let row = self.find_visible_row_in(source, resource, scope, id, "object").await?;
+        Ok(row.get(0))
+    }
+
     pub(crate) async fn find_visible_row(
         &self,
+        resource: Resource,
+        scope: &TenantScope,
+        id: &str,
+        column: &str,
+    ) -> Result<tokio_postgres::Row, StoreError> {
+        self.find_visible_row_in(resource.view(), resource, scope, id, column)
+            .await
+    }
+
+    /// `source` is the resource's view, or a `FROM` item that replaces it.
+    async fn find_visible_row_in(
+        &self,
+        source: &str,
         resource: Resource,
         scope: &TenantScope,
         id: &str,
@@ -200,8 +231,7 @@ impl Store {
         let query = ListQuery::all(scope.clone()).with(resource.key(), id);
         let conditions = conditions(resource, &query)?;
         let sql = format!(
-            "SELECT {column} FROM {}{}{} LIMIT 1",
-            resource.view(),
+            "SELECT {column} FROM {source}{}{} LIMIT 1",
             conditions.where_clause(),
             conditions.order_own_tenants_first()
         );

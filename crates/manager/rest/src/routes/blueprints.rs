@@ -9,6 +9,7 @@ use conclave_services::{Error, Result, Session};
 use serde::Serialize;
 
 use crate::list::{Listed, Selection, list};
+use crate::object;
 use crate::reply::{Download, GetOptions, Include, Rendered};
 use crate::route_table::Route;
 
@@ -66,6 +67,10 @@ async fn blueprints(session: &Session, selection: Selection<Blueprint>) -> Liste
 
 async fn get(session: &Session, id: BlueprintId, options: GetOptions) -> Result<Rendered<Blueprint>> {
     let include = Include::of::<Blueprint>(options._include.as_deref())?;
+    if include.omits(&["plan"]) {
+        let json = object::stored_fields::<Blueprint>(session, id, &include).await?;
+        return Ok(Rendered::from_json(json));
+    }
     let blueprint = session.get(id).await?;
     render_with_plan(session, blueprint, include)
         .await

@@ -1,9 +1,13 @@
 //! Routes for updates and modifications of deployments, and for their nodes.
 
-use conclave_model::{DeploymentUpdate, ErrorCode, Evaluation, Modification, Node, NodeInstance};
-use conclave_services::Session;
+use conclave_model::{
+    DeploymentUpdate, ErrorCode, Evaluation, Modification, Node, NodeInstance, NodeInstanceId, UpdateId,
+};
+use conclave_services::{HasOperationOutput, NODE_EVALUATION_FIELDS, Result, Session};
 
 use crate::list::{Listed, Selection, list};
+use crate::object;
+use crate::reply::{GetOptions, Include, Rendered};
 use crate::route_table::Route;
 
 const UPDATE_ERRORS: &[ErrorCode] = &[
@@ -26,7 +30,8 @@ pub(super) fn routes() -> Vec<Route> {
         /// Lists deployment updates and previews, without their plans.
         GET "/deployment-updates", DeploymentUpdateList => list<DeploymentUpdate>(selection: Raw);
         /// Returns a deployment update with its plan.
-        GET "/deployment-updates/{id}", DeploymentUpdateGet => Session::update_get(id: Path);
+        GET "/deployment-updates/{id}", DeploymentUpdateGet =>
+            update(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Updates a deployment, or previews the update. The ID is that of the deployment.
         POST "/deployment-updates/{id}/update/initiate", DeploymentUpdateCreate =>
             Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS).idempotent()
@@ -52,7 +57,8 @@ pub(super) fn routes() -> Vec<Route> {
                 .created().expensive().errors(&[ErrorCode::ExistingStartedModification]).idempotent()
                 .audited("deployment_id nodes context:keys");
         /// Returns a modification.
-        GET "/deployment-modifications/{id}", DeploymentModificationGet => Session::modification_get(id: Path);
+        GET "/deployment-modifications/{id}", DeploymentModificationGet =>
+            object::get_masked<Modification>(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Finishes a modification, which deletes the removed instances.
         POST "/deployment-modifications/{id}/finish", DeploymentModificationFinish =>
             Session::modification_end[true](id: Path).errors(&[ErrorCode::ModificationEnded]).audited("");
@@ -66,7 +72,8 @@ pub(super) fn routes() -> Vec<Route> {
             node_instances(options: Query, selection: Raw).errors(&[ErrorCode::FunctionsEvaluation]);
         /// Returns a node instance.
         GET "/node-instances/{id}", NodeInstanceGet =>
-            Session::node_instance_get(id: Path, options: Query).errors(&[ErrorCode::FunctionsEvaluation]);
+            node_instance(id: Path, options: Query, fields: Query)
+                .errors(&[ErrorCode::FunctionsEvaluation, ErrorCode::NoSuchIncludeField]);
         /// Changes the state or the properties of a node instance. With `force`, its version is not checked.
         PATCH "/node-instances/{id}", NodeInstanceUpdate =>
             // The store retries this single write during a failover, which it cannot do inside a transaction.
@@ -75,14 +82,37 @@ pub(super) fn routes() -> Vec<Route> {
     }
 }
 
+async fn update(session: &Session, id: UpdateId, options: GetOptions) -> Result<Rendered<DeploymentUpdate>> {
+    let include = Include::of::<DeploymentUpdate>(options._include.as_deref())?;
+    let json = if include.omits(&["deployment_plan"]) {
+        object::stored_fields::<DeploymentUpdate>(session, id, &include).await?
+    } else {
+        include.render(&session.update_get(id).await?)?
+    };
+    Ok(Rendered::from_json(json))
+}
+
+async fn node_instance(
+    session: &Session,
+    id: NodeInstanceId,
+    options: Evaluation,
+    fields: GetOptions,
+) -> Result<Rendered<NodeInstance>> {
+    let include = Include::of::<NodeInstance>(fields._include.as_deref())?;
+    let json = if include.omits(NodeInstance::OUTPUT_FIELDS) {
+        object::stored_fields::<NodeInstance>(session, id, &include).await?
+    } else {
+        include.render(&session.node_instance_get(id, options).await?)?
+    };
+    Ok(Rendered::from_json(json))
+}
+
 pub(super) async fn nodes(session: &Session, options: Evaluation, selection: Selection<Node>) -> Listed<Node> {
-    if !options._evaluate_functions {
+    if !options._evaluate_functions || selection.include::<Node>()?.omits(&["properties"]) {
         return list(session, selection).await;
     }
-    let mut page = selection.fetch_unparsed(session).await?;
-    if selection.include::<Node>()?.names("properties") != Some(false) {
-        session.nodes_evaluate(&mut page.items, &options).await?;
-    }
+    let mut page = selection.fetch_included_with(session, NODE_EVALUATION_FIELDS).await?;
+    session.nodes_evaluate(&mut page.items, &options).await?;
     selection.respond_unparsed(page, None).await
 }
 
@@ -92,9 +122,7 @@ pub(super) async fn node_instances(
     selection: Selection<NodeInstance>,
 ) -> Listed<NodeInstance> {
     let include = selection.include::<NodeInstance>()?;
-    let has_properties = ["runtime_properties", "system_properties"]
-        .iter()
-        .any(|field| include.names(field) != Some(false));
+    let has_properties = !include.omits(NodeInstance::OUTPUT_FIELDS);
     let is_unchanged = session.principal.is_sys_admin() && !options._evaluate_functions;
     if !has_properties || is_unchanged {
         let page = selection.fetch_included(session).await?;
@@ -107,6 +135,10 @@ pub(super) async fn node_instances(
 }
 
 async fn modifications(session: &Session, selection: Selection<Modification>) -> Listed<Modification> {
+    if selection.include::<Modification>()?.omits(Modification::OUTPUT_FIELDS) {
+        let page = selection.fetch_included(session).await?;
+        return selection.respond_unparsed(page, None).await;
+    }
     let mut page = selection.fetch(session).await?;
     session.mask_output(&mut page.items).await?;
     selection.respond(page).await

@@ -7,6 +7,7 @@ use conclave_model::{
 use conclave_services::{Result, Session, with_next_occurrences};
 
 use crate::list::{Listed, Selection, list};
+use crate::object;
 use crate::reply::{GetOptions, Include, Rendered};
 use crate::route_table::Route;
 
@@ -48,7 +49,8 @@ pub(super) fn routes() -> Vec<Route> {
                 .audited("workflow_id deployment_group_id deployment_ids default_parameters:keys parameters:keys \
                     force concurrency");
         /// Returns an execution group.
-        GET "/execution-groups/{id}", ExecutionGroupGet => Session::get<ExecutionGroup>(id: Path);
+        GET "/execution-groups/{id}", ExecutionGroupGet =>
+            object::get<ExecutionGroup>(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Cancels or resumes the executions of a group.
         POST "/execution-groups/{id}", ExecutionGroupCancel =>
             Session::execution_group_control(id: Path, request: Body).idempotent().audited("action");
@@ -80,7 +82,7 @@ pub(super) fn routes() -> Vec<Route> {
 async fn get(session: &Session, id: ExecutionId, options: GetOptions) -> Result<Rendered<ExecutionDetails>> {
     let include = Include::of::<ExecutionDetails>(options._include.as_deref())?;
     let json = match include.names("waits_for") {
-        Some(false) => include.render(&session.get::<Execution>(id).await?)?,
+        Some(false) => object::stored_fields::<Execution>(session, id, &include).await?,
         Some(true) | None => include.render(&session.execution_get(id).await?)?,
     };
     Ok(Rendered::from_json(json))
@@ -105,7 +107,8 @@ async fn executions(
         .filter(|_| page.items.is_empty())
         .unwrap_or_default()
     {
-        session.get::<Deployment>(id.clone().into()).await?;
+        let only_id = Include::of::<Deployment>(Some("id"))?;
+        object::stored_fields::<Deployment>(session, id.clone().into(), &only_id).await?;
     }
     selection.respond_unparsed(page, None).await
 }
@@ -125,6 +128,9 @@ async fn delete(
 }
 
 async fn schedules(session: &Session, selection: Selection<Schedule>) -> Listed<Schedule> {
+    if selection.include::<Schedule>()?.omits(&["all_next_occurrences"]) {
+        return list(session, selection).await;
+    }
     let page = selection.fetch_unparsed(session).await?;
     selection.respond_unparsed(page, Some(with_next_occurrences)).await
 }

@@ -5,12 +5,13 @@ use axum::http::request::Parts;
 use conclave_model::{
     ErrorCode, Operation, OperationFilters, OperationId, OperationState, TasksGraph, UpdateOperation,
 };
-use conclave_services::{Result, Session};
+use conclave_services::{HasOperationOutput, Result, Session};
 use serde_json::json;
 
 use crate::agent_api::TaskCaller;
 use crate::list::{Listed, Selection, list};
-use crate::reply::Rendered;
+use crate::object;
+use crate::reply::{GetOptions, Rendered};
 use crate::route_table::Route;
 use crate::state::RestState;
 
@@ -33,7 +34,8 @@ pub(super) fn routes() -> Vec<Route> {
         /// Lists the tasks of graphs.
         GET "/operations", Operations => operations(filters: Query, selection: Raw);
         /// Returns a task.
-        GET "/operations/{id}", Operations => operation(id: Path, state: Raw, parts: Raw);
+        GET "/operations/{id}", Operations =>
+            operation(id: Path, options: Query, state: Raw, parts: Raw).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Adds a task to a graph. Only the process of the execution's workflow may do this.
         PUT "/operations/{id}", Operations => Session::operation_create(id: Path, request: LenientBody).created()
             .audited_for_users("graph_id name type state dependencies parameters:keys");
@@ -60,7 +62,7 @@ async fn operations(
     if filters.skip_internal {
         selection.require("type", &["RemoteWorkflowTask", "SubgraphTask"]);
     }
-    let has_parameters = selection.include::<Operation>()?.names("parameters") != Some(false);
+    let has_parameters = !selection.include::<Operation>()?.omits(Operation::OUTPUT_FIELDS);
     if !has_parameters || session.principal.is_sys_admin() {
         let page = selection.fetch_included(session).await?;
         return selection.respond_unparsed(page, None).await;
@@ -70,7 +72,13 @@ async fn operations(
     selection.respond(page).await
 }
 
-async fn operation(session: &Session, id: OperationId, state: RestState, parts: Parts) -> Result<Rendered<Operation>> {
+async fn operation(
+    session: &Session,
+    id: OperationId,
+    options: GetOptions,
+    state: RestState,
+    parts: Parts,
+) -> Result<Rendered<Operation>> {
     // A Python agent treats an operation that is already started as interrupted, so a task that it has not taken yet is
     // reported as `sent`.
     let caller = TaskCaller::from_headers(&state, &parts.headers).await?;
@@ -79,9 +87,7 @@ async fn operation(session: &Session, id: OperationId, state: RestState, parts: 
             json!({"id": id, "state": OperationState::Sent, "parameters": {}}),
         )));
     }
-    Ok(Rendered::from_response(Json(
-        session.get_masked::<Operation>(id).await?,
-    )))
+    object::get_masked::<Operation>(session, id, options).await
 }
 
 async fn operation_update(

@@ -7,6 +7,7 @@ use conclave_model::{
 use conclave_services::{Result, Session};
 
 use crate::list::list;
+use crate::object;
 use crate::reply::Download;
 use crate::route_table::{Access, Route};
 use crate::state::RestState;
@@ -24,7 +25,8 @@ pub(super) fn routes() -> Vec<Route> {
         /// Lists plugins.
         GET "/plugins", PluginList => list<Plugin>(selection: Raw);
         /// Returns a plugin.
-        GET "/plugins/{id}", PluginGet => Session::get<Plugin>(id: Path);
+        GET "/plugins/{id}", PluginGet =>
+            object::get<Plugin>(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Deletes a plugin. With `force`, blueprints may still use it.
         DELETE "/plugins/{id}", PluginDelete =>
             Session::plugin_delete(id: Path, options: OptionalBody).errors(&[ErrorCode::PluginInUse]).without_retry()
@@ -50,7 +52,8 @@ pub(super) fn routes() -> Vec<Route> {
         /// Lists updates of plugins.
         GET "/plugins-updates", PluginsUpdateList => list<PluginsUpdate>(selection: Raw);
         /// Returns an update of plugins.
-        GET "/plugins-updates/{id}", PluginsUpdateGet => Session::get<PluginsUpdate>(id: Path);
+        GET "/plugins-updates/{id}", PluginsUpdateGet =>
+            object::get<PluginsUpdate>(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Updates the plugins of all deployments of a blueprint. The ID is that of the blueprint.
         POST "/plugins-updates/{id}/update/initiate", PluginsUpdateCreate =>
             Session::plugins_update_start(id: Path, request: Body)

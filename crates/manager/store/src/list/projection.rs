@@ -103,7 +103,7 @@ impl ViewQuery {
 }
 
 /// Returns a `FROM` item that replaces `view`, or `None` if the view has neither form.
-pub(super) fn view_with_fields(view: &str, names: &[String]) -> Option<String> {
+pub(crate) fn view_with_fields(view: &str, names: &[String]) -> Option<String> {
     let ViewQuery { before, fields, after } = QUERIES.get(view)?;
     let selected = fields.iter().filter(|field| names.contains(&field.name));
     let selected: Vec<&str> = selected.map(|field| field.sql.as_str()).collect();

@@ -56,6 +56,7 @@ pub(super) async fn check_lookups(store: &Store) -> Vec<String> {
     check!(store.instance_ids_taken(tenant, &["node7_77"]));
     check!(store.plugins_usable(tenant, Some("x77")));
     check!(store.executions_claimable(&[]));
+    let fields = ["tenant_name".to_owned()];
     for (resource, id) in [
         (Resource::BLUEPRINTS, "bp77"),
         (Resource::DEPLOYMENTS, "dep77"),
@@ -63,6 +64,7 @@ pub(super) async fn check_lookups(store: &Store) -> Vec<String> {
         (Resource::SECRETS, "x77"),
     ] {
         check!(store.find_visible_row(resource, &scope, id, "object"));
+        check!(store.resource_get_fields(resource, &scope, id, Some(&fields)));
         check!(store.visibility_by_id(resource, &scope, Some(tenant), Some(id)));
     }
     complaints
