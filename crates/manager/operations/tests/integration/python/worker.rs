@@ -6,13 +6,33 @@ use parking_lot::Mutex;
 use super::*;
 
 const OPERATION: &str = "
+import os, signal, socket
 from cloudify import ctx
+from conclave_worker import WorkerConnection
+
+def time_out(*_):
+    raise TimeoutError()
+
+class InterruptedResponses:
+    def readline(self):
+        os.kill(os.getpid(), signal.SIGALRM)
 
 def run(**_):
     ctx.logger.warning('port %d', ctx.node.properties['port'])
+    assert ctx.node.properties['serial'] == 2 ** 64
+    ctx.logger.info('file ' + chr(0xDC80))
     ctx.send_event(ctx.get_resource('own.py').decode())
     ctx.instance.update(on_conflict=lambda own, latest: dict(latest, merged=True))
     ctx.instance.runtime_properties['last'] = ctx.node.type
+    signal.signal(signal.SIGALRM, time_out)
+    connection = WorkerConnection()
+    connection.socket, _peer = socket.socketpair()
+    connection.responses = InterruptedResponses()
+    try:
+        connection.request('read', instance='web_1')
+    except TimeoutError:
+        return None
+    return 'the timeout was swallowed'
 ";
 
 /// Holds one instance, which another writer changes just before the first update.
@@ -67,7 +87,10 @@ async fn the_worker_serves_the_logs_and_the_instance_of_a_python_operation() {
         node: NodeView {
             id: "web".into(),
             type_name: "Server".into(),
-            properties: Map::from_iter([("port".to_owned(), json!(80))]),
+            properties: Map::from_iter([
+                ("port".to_owned(), json!(80)),
+                ("serial".to_owned(), json!({"$int": "18446744073709551616"})),
+            ]),
             ..NodeView::default()
         },
         instance: InstanceView {
@@ -96,7 +119,10 @@ async fn the_worker_serves_the_logs_and_the_instance_of_a_python_operation() {
         let run = fixture.dispatcher.run(call, services.clone(), Shutdown::never());
         let outcome = tokio::time::timeout(Duration::from_secs(120), run).await;
         assert_eq!(outcome, Ok(Outcome::Succeeded(Value::Null)), "{}", fixture.log().await);
-        assert_eq!(*services.lines.lock(), ["warning: port 80", "event: source of own.py"]);
+        assert_eq!(
+            *services.lines.lock(),
+            ["warning: port 80", r"info: file \udc80", "event: source of own.py"]
+        );
         let stored = json!(services.current.lock().instance.runtime_properties);
         assert_eq!(stored, json!({"other": 1, "merged": true, "last": "Server"}));
     }
