@@ -77,6 +77,8 @@ def many_pages(cluster: Cluster) -> None:
             pages.append(Page(cluster, token, f'/deployments/{name}?instance={instances[name]}'))
             pages[-1].ask()
             threading.Thread(target=pages[-1].follow, daemon=True).start()
+        # Opening the pages can outlast the idle timeout of a connection.
+        manager = cluster.client()
         before, began, ages = cpu_seconds(pid), time.time(), []
         for number in range(100 * SECONDS):
             time.sleep(max(0, began + number / 100 - time.time()))

@@ -112,6 +112,8 @@ def main() -> None:
             for number in range(1, options.rounds + 1):
                 conclave = request_rate(conclave_url, headers, script, options.connections, options.seconds)
                 nginx = request_rate(nginx_url, headers, script, options.connections, options.seconds)
+                if min(conclave, nginx) == 0:
+                    sys.exit("a server completed no request in this round; increase --seconds")
                 print(table_row(str(number), f"{conclave:.2f}", f"{nginx:.2f}", f"{conclave / nginx:.2f}"))
 
 

@@ -54,12 +54,14 @@ VACUUM ANALYZE; SELECT pg_size_pretty(pg_total_relation_size('points')) || ' on 
 
 def usage(data: pathlib.Path) -> dict[str, tuple[float, int]]:
     """Seconds of processor time and resident MiB of the node's manager, broker and InfluxDB."""
-    found = {}
+    # The management worker has the same process name as the manager.
+    pid = int((data / 'manager.lock').read_text())
+    found = {'conclave': (cpu_seconds(pid), resident_mib(pid))}
     for process in pathlib.Path('/proc').glob('[0-9]*'):
         try:
             name = (process / 'comm').read_text().strip()
             places = (process / 'cmdline').read_text() + str((process / 'cwd').readlink())
-            if name in ('conclave', 'beam.smp', 'influxd') and str(data.parent) in places:
+            if name in ('beam.smp', 'influxd') and str(data.parent) in places:
                 pid = int(process.name)
                 found[name] = (cpu_seconds(pid), resident_mib(pid))
         except OSError:
