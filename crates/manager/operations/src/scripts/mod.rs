@@ -1,5 +1,6 @@
 //! Runs scripts: fetches a script, runs it with a `ctx` server, and determines its outcome.
 
+mod idle_pool;
 mod inputs;
 mod output;
 mod process;

@@ -12,12 +12,12 @@ use bytes::Bytes;
 use conclave_runtime::account::Account;
 use futures::{SinkExt, StreamExt};
 use nix::sys::signal::Signal;
-use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::process::{ChildStderr, ChildStdout};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
+use super::idle_pool::IdlePool;
 use super::supervisor::{NAME, ScriptSpec, SupervisorReport, SupervisorRequest};
 use crate::execution_environment::ExecutionEnvironment;
 use crate::sandbox::Program;
@@ -25,8 +25,8 @@ use crate::termination::wait_for_group;
 
 /// Grace period between `SIGTERM` and `SIGKILL`.
 pub(crate) const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
-/// Maximum number of idle supervisors in the pool.
-const MAX_IDLE_SUPERVISORS: usize = 32;
+/// A supervisor exits when it has run no script for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a script.
 const MAX_SCRIPT_BYTES: usize = 256 * 1024 * 1024;
@@ -35,7 +35,7 @@ const MAX_SCRIPT_BYTES: usize = 256 * 1024 * 1024;
 #[derive(Debug)]
 pub(crate) struct Spawner {
     execution_environment: Arc<ExecutionEnvironment>,
-    idle: Mutex<Vec<Supervisor>>,
+    idle: IdlePool<Supervisor>,
 }
 
 /// A connection to a supervisor, with length-prefixed messages.
@@ -63,7 +63,7 @@ impl Spawner {
     pub(crate) fn new(execution_environment: Arc<ExecutionEnvironment>) -> Self {
         Self {
             execution_environment,
-            idle: Mutex::default(),
+            idle: IdlePool::new(IDLE_TIMEOUT),
         }
     }
 
@@ -74,12 +74,7 @@ impl Spawner {
         spec: &ScriptSpec,
         text: Bytes,
     ) -> std::io::Result<RunningProcess> {
-        let pooled = {
-            let mut idle = self.idle.lock();
-            idle.iter()
-                .rposition(|supervisor| supervisor.account == *account)
-                .map(|index| idle.remove(index))
-        };
+        let pooled = self.idle.take(|supervisor| supervisor.account == *account);
         if let Some(supervisor) = pooled {
             // If the idle supervisor was killed in the meantime, a new one is started instead of failing the operation.
             match supervisor.run(spec, text.clone()).await {
@@ -103,11 +98,7 @@ impl Spawner {
             // The pipes must stay open here until the supervisor has taken over reading them.
             let _closed = tokio::time::timeout(KILL_GRACE_PERIOD, supervisor.connection.0.next()).await;
         } else {
-            let mut idle = self.idle.lock();
-            if idle.len() == MAX_IDLE_SUPERVISORS {
-                idle.remove(0);
-            }
-            idle.push(supervisor);
+            self.idle.put(supervisor);
         }
     }
 }
