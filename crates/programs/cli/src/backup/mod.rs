@@ -174,6 +174,21 @@ fn describe_pruned(pruned: &Pruned) -> String {
     )
 }
 
+/// Describes a database by its newest backup. Each upgrade of PostgreSQL begins a new database in the target.
+async fn describe_database(repository: &BackupRepository, system_id: &str) -> String {
+    let contents = match repository.base_backups(system_id).await {
+        Ok(contents) => contents,
+        Err(error) => return error.to_string(),
+    };
+    match contents.inventory.backups.values().max_by_key(|backup| backup.ended_at) {
+        Some(newest) => format!(
+            "cluster {}, PostgreSQL {}, newest backup {}",
+            newest.cluster_id, newest.postgres_version, newest.id
+        ),
+        None => "no complete backup".to_owned(),
+    }
+}
+
 /// Returns the system identifier of the database to use: the requested one, this cluster's, or the only one in the
 /// repository.
 async fn choose_database(
@@ -197,9 +212,13 @@ async fn choose_database(
     match stored.as_slice() {
         [] => bail!("the backup target is empty: check that it is mounted, or run `conclave backup create`"),
         [only] => Ok(only.clone()),
-        several => bail!(
-            "the backup target holds several databases: use --database to choose one of {}",
-            several.join(", ")
-        ),
+        several => {
+            let mut choices = String::new();
+            for system_id in several {
+                let description = describe_database(repository, system_id).await;
+                choices.push_str(&format!("\n  {system_id}: {description}"));
+            }
+            bail!("the backup target holds several databases: use --database to choose one of these:{choices}")
+        }
     }
 }
