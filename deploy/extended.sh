@@ -151,7 +151,7 @@ suite_lifetime() {
 suite_lifetime_replays() {
     local list failed=0
     prepare_lifetime
-    for list in chaos-tests/lifetime/replays/*.steps; do lifetime --replay "$list" || failed=1; done
+    for list in chaos-tests/lifetime/replays/*.steps; do lifetime --replay "$list" --max-restores 3 || failed=1; done
     return "$failed"
 }
 

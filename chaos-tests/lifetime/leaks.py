@@ -48,9 +48,10 @@ def delete_everything(world: World) -> None:
         for slot in world.slots:
             slot.wait()
         for kind, field in (("deployments", "id"), ("blueprints", "id"), ("secrets", "key")):
+            query = "" if kind == "secrets" else "?force=true"
             while items := user.items(f"/{kind}?_include={field}"):
                 for item in items:
-                    user.send(f"DELETE /{kind}/{item[field]}?force=true", also_accept=(404,))
+                    user.send(f"DELETE /{kind}/{item[field]}{query}", also_accept=(404,))
                 user.pause(f"the deletion of all {kind}")
     world.clients.consul(world.cluster.primary(), "DELETE /consul-?recurse")
     world.cluster.run(world.cluster.primary(), f"files rm {FILE_DIRECTORY}")

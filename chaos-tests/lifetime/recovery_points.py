@@ -2,6 +2,7 @@
 
 import math
 import random
+import re
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -82,6 +83,10 @@ def check_saved_points(world: World, limit: int | None) -> None:
 def restore(world: World, node: Node, point: datetime | None, options: str = "") -> None:
     arguments = f"backup restore {f'--to-time {point.isoformat()}' if point else ''} {options}"
     result = world.cluster.run(node, arguments)
+    if "use --database" in result.error:
+        # An upgrade of PostgreSQL begins a new database, whose identifier starts with a later time.
+        newest = max(re.findall(r"\b\d{19}\b", result.error))
+        result = world.cluster.run(node, f"{arguments} --database {newest}")
     if not result.ok:
         raise Violation("restore", f"`{arguments}` failed: {result}")
 

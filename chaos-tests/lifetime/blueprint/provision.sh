@@ -9,8 +9,9 @@ fail() { echo "$*" >&2; exit 1; }
 # Sends a request to the cloud, and sets $response.
 cloud() { { echo "$owner $instance $*" >&8; read -r response <&8; } 8<> /dev/tcp/10.77.0.1/8000; }
 
-# The operations of a deployment share one state file.
-save() { { flock 9; echo "$*" >&9; } 9>> state; }
+# The operations of a deployment share one state file. The manual rules that out for `spread_operations`, so each
+# instance also has its own.
+save() { { flock 9; echo "$*" >&9; echo "$*" >> "$instance.state"; } 9>> state; }
 
 # A repeated request with the same idempotency token returns the same ID.
 create_resource() (
@@ -27,14 +28,14 @@ create_resource() (
 )
 
 verify_resource() (
-    expected=$(sed -n "s/^added $1 //p" state | tail -n 1)
+    expected=$(sed -n "s/^added $1 //p" "$state" | tail -n 1)
     [ -n "$expected" ] || fail "the state file has lost $1"
     [ "$(cksum < "$1.$expected")" = "$expected 204800" ] || fail "the file of $1 is lost or damaged"
 )
 
 delete_resource() (
     trap '' TERM
-    if grep -qx "removed $1" state; then return; fi
+    if grep -qx "removed $1" "$state"; then return; fi
     verify_resource "$1"
     cloud destroy "$1"
     sleep 0.3
@@ -45,10 +46,12 @@ delete_resource() (
 is_stopping=false
 trap 'is_stopping=true' TERM
 cloud begin "$action"
+state=state
+[ "$response" != spread ] || state=$instance.state
 items=
 case $action in
     create) items=$(seq "$count") ;;
-    delete) if [ -e state ]; then items=$(sed -n "s/^added \($instance-[0-9]*\) .*/\1/p" state); fi ;;
+    delete) if [ -e "$state" ]; then items=$(sed -n "s/^added \($instance-[0-9]*\) .*/\1/p" "$state"); fi ;;
     verify) cloud list all; items=$response ;;
     tick) cloud tick "${label:?}" ;;
 esac

@@ -19,6 +19,8 @@ class Cloud:
         self.hosts: dict[str, Machine] = {}
         # The requests of a restored copy are recorded, and change nothing.
         self.rehearsal_requests: list[list[str]] = []
+        # The operator has turned on `workflows.spread_operations` at some time.
+        self.may_spread_operations = False
         self.ssh_key = lab / "ssh-key"
         self._lab = lab
         self._log = (lab / "logs/cloud.log").open("a", buffering=1)
@@ -46,6 +48,8 @@ class Cloud:
                     response += " " + self._boot_host(response).ip
                 elif verb == "destroy" and argument in self.hosts:
                     self.hosts[argument].power_off()
+        if words[2] == "begin" and self.may_spread_operations:
+            response = "spread"
         self._log.write(f"{time.strftime('%T', time.gmtime())} {client} {' '.join(words)}: {response}\n")
         return response
 

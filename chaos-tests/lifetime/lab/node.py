@@ -54,7 +54,8 @@ class Node(Machine):
         """Kills all processes, and discards what they have not synced to the disk."""
         with self.lock:
             if self.init_pid:
-                for process in self.processes():
+                # `nsenter` would stop together with its child, and then keep the namespace from ending.
+                for process in self.processes("^(?!timeout |nsenter |$)"):
                     process.signal(signal.SIGSTOP)
                 shut_down_disk(Path(f"/proc/{self.init_pid}/root/srv"))
             self.power_off()

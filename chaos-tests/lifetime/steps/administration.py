@@ -20,6 +20,7 @@ def simple_action(*variants: str, weight: int = 1, **flags: bool) -> None:
     def run(step: Context) -> None:
         arguments = step.random.choice(variants).format(node=step.node.name, number=step.random.randint(60, 99))
         node = step.random.choice([node for node in step.cluster.members if node.init_pid] or [step.node])
+        step.world.cloud.may_spread_operations |= "spread_operations" in arguments
         result = step.cluster.run(node, arguments)
         if result.ok:
             return
