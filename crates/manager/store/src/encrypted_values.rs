@@ -49,9 +49,16 @@ impl EncryptedValueKind {
     /// Returns the query for the values that do not start with `$1`, after the tenant `$2` and name `$3`, up to `$4`.
     pub(crate) fn other_keys_sql(self) -> String {
         let (table, column, name) = self.columns();
+        // The number of agents grows with the deployments. The ends of an index show whether all have the same key.
+        let has_other_keys = if self == Self::AgentSettings {
+            let key_ids = "SELECT substring(settings FROM 1 FOR 16) FROM agents ORDER BY 1";
+            format!("(({key_ids} LIMIT 1) <> $1 OR ({key_ids} DESC LIMIT 1) <> $1)")
+        } else {
+            "true".to_owned()
+        };
         format!(
             "SELECT tenant_name, {name}, {column} FROM {table}
-             WHERE substring({column} FROM 1 FOR 16) <> $1
+             WHERE substring({column} FROM 1 FOR 16) <> $1 AND {has_other_keys}
                 AND (tenant_name, {name}) > (coalesce($2::text, ''), coalesce($3::text, ''))
              ORDER BY tenant_name, {name} LIMIT $4"
         )

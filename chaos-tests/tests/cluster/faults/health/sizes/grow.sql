@@ -24,8 +24,9 @@ FROM added a JOIN node_copies n ON n.deployment_row_id = a.row_id;
 -- Every fifth deployment has an agent and a policy. All have two versions of their directories.
 INSERT INTO agents (tenant_name, name, node_instance_id, queue, password_hash, settings, state, install_method,
     heartbeat, life, last_seen)
-SELECT tenant_name, id, 'node_' || row_id, id, encode(repeat('x', 36)::bytea, 'base64'), '', 'started', 'remote',
-    3600, 'first', now() FROM added WHERE id ~ '[05]$';
+SELECT tenant_name, id, 'node_' || row_id, id, encode(repeat('x', 36)::bytea, 'base64'),
+    (SELECT value FROM secrets WHERE key = 'ciphertext'), 'started', 'remote', 3600, 'first', now()
+FROM added WHERE id ~ '[05]$';
 UPDATE deployments SET groups = '{"hosts": {"members": ["node"], "policies": {"silent": {
     "type": "cloudify.policies.types.host_failure", "properties": {"service": ["cpu"], "timeout": 3600}, "triggers": {}}}}}'
 WHERE row_id IN (SELECT row_id FROM added WHERE id ~ '[05]$');

@@ -251,6 +251,8 @@ async fn no_job_or_console_page_reads_twice_the_buffers_at_ten_times_the_size() 
         .run(&api.0, "echo created > state")
         .await;
     let install = api.run("app", "install", json!({})).await;
+    // The generated agents copy this value, so that their settings have the current encryption key.
+    api.send("PUT /secrets/ciphertext", json!({"value": "text"})).await;
     let console = Console::log_in(&test).await;
 
     node.grow(0, SMALL).await;
