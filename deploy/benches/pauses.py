@@ -16,6 +16,8 @@ from harness.results import format_cell
 CONFIG = "testing: {database_only: true}\n"
 WAL_MIB_PER_CHECKPOINT = 128
 WARM_UP_SECONDS = 0.6
+# The managers renew their sessions on the standbys within this time after a fault.
+SETTLE_SECONDS = 6
 
 
 def write_wal(cluster: Cluster, mebibytes: int) -> None:
@@ -50,6 +52,7 @@ def measure(clusters: list[Cluster], deadline: float) -> None:
     for number, fault in enumerate(itertools.cycle(releases.FAULTS)):
         if number >= len(releases.FAULTS) and time.monotonic() >= deadline:
             break
+        time.sleep(SETTLE_SECONDS)
         for cluster in clusters:
             pause, failed = releases.run_drill(cluster, fault)
             print(f"{cluster.program} {fault}: {pause:.2f} s, {failed} failed", file=sys.stderr)
