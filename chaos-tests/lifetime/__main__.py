@@ -60,10 +60,7 @@ def shrink(steps: list[plan.Step], finding: str, arguments: list[str]) -> None:
 
 def main(arguments: list[str]) -> None:
     options = parse_options(arguments)
-    try:
-        steps = plan.parse(options.replay.read_text()) if options.replay else []
-    except ValueError as error:
-        sys.exit(f"{options.replay}: {error}")
+    steps = plan.parse(options.replay.read_text()) if options.replay else []
     if os.geteuid() != 0:
         sys.exit("the lifetime test must run as root, because it creates namespaces and mounts disks")
     if options.shrink:

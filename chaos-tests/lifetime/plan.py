@@ -31,13 +31,20 @@ CHECK = Step("check")
 def parse(text: str) -> list[Step]:
     steps = []
     for line_number, line in enumerate(text.splitlines(), start=1):
-        content = line.partition("#")[0].strip()
+        words = line.partition("#")[0].split()
+        content = " ".join(words)
         if not content:
             continue
         match = re.fullmatch(r"(\S+)(?: (\d+))?(?: (\d+)s)?", content)
         if not match or (match[1] not in DEFINITIONS and content != CHECK.name):
             raise ValueError(f"line {line_number}: expected `STEP NUMBER [SECONDSs]` with a known step: {content}")
-        steps.append(Step(match[1], int(match[2] or 0), int(match[3] or 0)))
+        step = Step(match[1], int(match[2] or 0), int(match[3] or 0))
+        is_fault = step != CHECK and DEFINITIONS[step.name].kind == Kind.FAULT
+        if is_fault and not step.seconds:
+            raise ValueError(f"line {line_number}: a fault needs a duration, as in `{step} 15s`")
+        if step.seconds and not is_fault:
+            raise ValueError(f"line {line_number}: only a fault has a duration: {content}")
+        steps.append(step)
     return steps
 
 

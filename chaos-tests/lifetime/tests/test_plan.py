@@ -32,6 +32,14 @@ class PlanTest(TestCase):
         with self.assertRaisesRegex(ValueError, "line 2"):
             parse("install 1\ninstal 2")
 
+    def test_only_faults_have_a_duration_and_need_one(self) -> None:
+        for line in ("hang-disk 15", "hang-disk 15 0s", "install 1 5s"):
+            with self.subTest(line), self.assertRaisesRegex(ValueError, "line 1: .* duration"):
+                parse(line)
+
+    def test_columns_may_be_aligned(self) -> None:
+        self.assertEqual(parse("hang-disk   4\t15s"), [Step("hang-disk", 4, 15)])
+
     def test_kept_lists_are_valid(self) -> None:
         files = list((Path(__file__).parents[1] / "replays").glob("*.steps"))
         self.assertTrue(files)
