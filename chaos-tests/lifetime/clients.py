@@ -102,14 +102,18 @@ class Clients:
 
     def _record(self, node: Node, kind: str, response: Response) -> None:
         self._report.count(f"client {kind} write", response.ok)
+        self._record_outcome(node, kind, None if response.ok else str(response))
+
+    def _record_outcome(self, node: Node, kind: str, error: str | None) -> None:
         status = self._cluster.last_status
         # A removal can take effect although its command has failed.
         if status and node.name in status.members:
-            self._health.writes.append(Outcome(time.time(), node.name, kind, None if response.ok else str(response)))
+            self._health.requests.append(Outcome(time.time(), node.name, kind, error))
 
     def _read(self, node: Node, key: str) -> None:
         start = time.time()
-        if key.startswith("secret"):
+        kind = key.split("-")[0]
+        if kind == "secret":
             response = self._api.rest(node.ip, f"GET /secrets/{key}")
             value = response.json()["value"] if response.ok else None
         else:
@@ -117,6 +121,8 @@ class Clients:
             value = response.text if response.ok else None
         has_result = response.ok or response.code == 404
         self._report.count("client read", has_result)
+        # A history without reads is linearizable, so the check of the status must notice that reads keep failing.
+        self._record_outcome(node, f"{kind} read", None if has_result else str(response))
         if has_result:
             self.registers.setdefault(key, Register()).reads.append(Access(value, start, time.time()))
 

@@ -27,14 +27,14 @@ class Period:
 
 @dataclass
 class HealthHistory:
-    writes: list[Outcome] = field(default_factory=list)
+    requests: list[Outcome] = field(default_factory=list)
     # The times of the status polls that failed, or did not say `healthy`.
     unhealthy_at: list[float] = field(default_factory=list)
     # The periods in which a step may have killed a worker, or cut it off.
     worker_losses: list[Period] = field(default_factory=list)
 
     def longest_outage(self, start: float, end: float) -> float:
-        commits = [write.at for write in self.writes if write.kind == "secret" and write.error is None]
+        commits = [request.at for request in self.requests if request.kind == "secret" and request.error is None]
         times = sorted([start, end, *(at for at in commits if start < at < end)])
         return max(later - earlier for earlier, later in itertools.pairwise(times))
 
@@ -43,17 +43,18 @@ class HealthHistory:
         return lost_worker or self.longest_outage(start - LEASE_SECONDS, end) > LEASE_SECONDS
 
     def unreported_failures(self, since: float) -> list[str]:
-        """Finds the kinds of writes that kept failing through a node while the status was `healthy`."""
+        """Finds the kinds of requests that kept failing through a node while the status was `healthy`."""
         streaks: dict[tuple[str, str], list[float]] = {}
         found = {}
-        for write in (write for write in self.writes if write.at >= since):
-            key = (write.node, write.kind)
+        for request in (request for request in self.requests if request.at >= since):
+            key = (request.node, request.kind)
             streak = streaks.setdefault(key, [])
-            if write.error is None or (streak and any(streak[-1] <= at <= write.at for at in self.unhealthy_at)):
+            if request.error is None or (streak and any(streak[-1] <= at <= request.at for at in self.unhealthy_at)):
                 streak.clear()
-            if write.error is not None:
-                streak.append(write.at)
-                seconds = write.at - streak[0]
+            if request.error is not None:
+                streak.append(request.at)
+                seconds = request.at - streak[0]
                 if len(streak) >= 3 and seconds > DETECTION_SECONDS:
-                    found[key] = f"each {write.kind} through {write.node} failed for {seconds:.0f} s: {write.error}"
+                    subject = f"each {request.kind} through {request.node}"
+                    found[key] = f"{subject} failed for {seconds:.0f} s: {request.error}"
         return list(found.values())
