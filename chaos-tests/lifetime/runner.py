@@ -137,10 +137,13 @@ class Runner:
     def end_round(self) -> None:
         """Prints and saves the steps since the previous check, if they have caused a violation."""
         count = len(self._report.violations)
+        all_steps = self.world.lab / "logs/all.steps"
         if count > self._reported_violations and self._round:
             file = self.world.lab / f"logs/failure-{count}.steps"
             file.write_text(format_steps(self._round))
             log(f"the steps of the failed round are in {file}:\n{format_steps(self._round)}")
+        elif count > self._reported_violations and all_steps.exists():
+            log(f"the final checks have failed; the steps of the whole run are in {all_steps}")
         self._reported_violations = count
         self._round = []
         self._round_start = time.time()
