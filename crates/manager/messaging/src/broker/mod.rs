@@ -49,6 +49,8 @@ const STOP_GRACE_PERIOD: Duration = Duration::from_secs(12);
 const PASSWORD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A running server is restarted if its password cannot be changed for this long.
 const PASSWORD_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+/// A call that reaches a server during its boot may never return, although the next one would succeed.
+const BOOT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A running server that neither responds nor makes progress for this long is restarted.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -251,7 +253,16 @@ impl Supervisor {
             let password = current_password(identity);
             if password != applied {
                 let pending_since = *first_attempt.get_or_insert_with(Instant::now);
-                match self.options.change_password(&password, salt(identity)).await {
+                let is_starting = self.status.borrow().state == BrokerState::Starting;
+                let changed = tokio::select! {
+                    changed = self.options.change_password(&password, salt(identity)) => changed,
+                    () = tokio::time::sleep(BOOT_CALL_TIMEOUT), if is_starting => {
+                        tracing::info!("timed out changing the password of the starting broker; retrying");
+                        first_attempt = None;
+                        continue;
+                    }
+                };
+                match changed {
                     Ok(()) => {
                         tracing::info!("the broker has the managers' new password");
                         applied = password;
