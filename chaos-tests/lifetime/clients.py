@@ -152,7 +152,7 @@ class Clients:
         self._report.add(check, [f"{node.name}: {difference}" for difference in lost.values()])
         # Each loss is reported once.
         for key in lost:
-            for write in self.registers[key].writes[1:]:
+            for write in self.registers.setdefault(key, Register()).writes[1:]:
                 write.end = math.inf
 
     def _read_all(self, node: Node) -> dict[str, str]:

@@ -70,6 +70,8 @@ class Ledger:
             case "create":
                 return self._create(now, owner, instance, argument)
             case "destroy":
+                if self.resources[argument].owner != owner:
+                    self._report(f"{owner} destroyed {argument}, which belongs to another deployment")
                 self._destroy(now, self.resources[argument])
             case "tick":
                 self.ticks.append(argument)

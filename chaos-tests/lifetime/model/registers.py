@@ -20,7 +20,9 @@ class Register:
 
     def possible_values(self, earliest: float, latest: float) -> set[str | None]:
         """Returns the values that the register may have had at some instant between the two times."""
-        newest_start = max(write.start for write in self.writes if write.end < earliest)
+        # A write without an acknowledgement has also taken effect if a client has read its value.
+        seen = {read.value for read in list(self.reads) if read.end < earliest and read.value is not None}
+        newest_start = max(write.start for write in self.writes if write.end < earliest or write.value in seen)
         return {write.value for write in self.writes if write.start <= latest and write.end >= newest_start}
 
     def linearizability_violations(self) -> list[str]:
@@ -47,7 +49,7 @@ class Register:
 
 def differences(model: dict[str, Register], stored: dict[str, str], earliest: float, latest: float) -> dict[str, str]:
     """Describes each key whose stored value was impossible between the two times."""
-    found = {}
+    found = {key: f"{key} exists, although no client has written it" for key in stored if key not in model}
     for key, register in list(model.items()):
         expected = register.possible_values(earliest, latest)
         if stored.get(key) not in expected:

@@ -22,6 +22,8 @@ def simple_action(*variants: str, weight: int = 1, **flags: bool) -> None:
         node = step.random.choice([node for node in step.cluster.members if node.init_pid] or [step.node])
         step.world.cloud.may_spread_operations |= "spread_operations" in arguments
         result = step.cluster.run(node, arguments)
+        if '"accepted":false' in result.output:
+            raise NoEffect("the database was current")
         if result.ok:
             return
         # The operator obeys a refusal that names a command to run first.

@@ -43,6 +43,11 @@ class RegisterTest(TestCase):
                 found = differences({"key": register()}, {"key": value} if value else {}, point, point)
                 self.assertEqual(not found, value in valid, (point, value))
 
+    def test_value_that_was_read_must_stay_and_no_other_key_may_appear(self) -> None:
+        history = register(Access("b", 7, 8), second_write_end=math.inf)
+        self.assertEqual(differences({"key": history}, {"key": "b"}, 9, 9), {})
+        self.assertEqual(set(differences({"key": history}, {"key": "a", "other": "c"}, 9, 9)), {"key", "other"})
+
 
 class LedgerTest(TestCase):
     def setUp(self) -> None:
@@ -70,6 +75,11 @@ class LedgerTest(TestCase):
             with self.ledger.requested(owner, request):
                 self.send("destroy", self.send("create", "token"))
             self.assert_reported("no user had asked")
+
+    def test_only_the_owner_may_destroy_a_resource(self) -> None:
+        with self.ledger.requested("shop", Request(EVERYTHING)):
+            self.ledger.apply(1, "blog", "server_2", "destroy", self.server)
+        self.assert_reported("another deployment")
 
     def test_dead_host_may_be_destroyed_once(self) -> None:
         self.ledger.resources[self.server].is_dead = True
