@@ -19,6 +19,8 @@ pub enum ConsensusError {
     Storage {
         /// The action that failed.
         what: &'static str,
+        /// The kind of the I/O error. openraft does not report it.
+        kind: Option<std::io::ErrorKind>,
         reason: String,
     },
     /// The Raft log or snapshot on disk is corrupt.
@@ -49,6 +51,7 @@ impl ConsensusError {
     pub(crate) fn storage(what: &'static str) -> impl FnOnce(std::io::Error) -> Self {
         move |error| Self::Storage {
             what,
+            kind: Some(error.kind()),
             reason: error.to_string(),
         }
     }

@@ -97,6 +97,7 @@ where
     .await
     .map_err(|error| ConsensusError::Storage {
         what: "start raft",
+        kind: None,
         reason: error.to_string(),
     })?;
     let watch = LeaderWatch::new(

@@ -233,6 +233,7 @@ async fn bootstrap_if_pending(member: &Member, options: &StartOptions, tasks: &T
     };
     let storage = |reason: String| ConsensusError::Storage {
         what: "initialize the cluster",
+        kind: None,
         reason,
     };
     if !raft

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use conclave_consensus::ConsensusError;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{FailureTimeout, Inodes, Tasks, WaitTimer};
 use nix::errno::Errno;
@@ -20,6 +21,7 @@ pub(crate) const TASK: &str = "disk probe";
 const HUNG_AFTER: FailureTimeout = FailureTimeout::from_secs(3);
 const PROBE_FILE: &str = "disk-probe";
 const NEW_PROBE_FILE: &str = "disk-probe.new";
+const STARTUP_PROBE_FILE: &str = "disk-probe.startup";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESERVE_FILE: &str = "reserve";
 /// The size of four WAL segments.
@@ -239,16 +241,68 @@ fn open_private(path: &Path) -> io::Result<std::fs::File> {
         .open(path)
 }
 
-/// Returns whether a full disk caused an error. The components wrap system errors in different ways, but all keep their
-/// text.
-pub(crate) fn is_out_of_space(error: &anyhow::Error) -> bool {
-    format!("{error:#}").contains(&io::Error::from(Errno::ENOSPC).to_string())
+/// Decides whether a failed start is due to a full disk. openraft and the management worker report their errors only as
+/// text, so the disk is also measured.
+pub(crate) struct StartupSpaceCheck {
+    /// The data directory, and Raft's directory, which may be on another disk.
+    dirs: [PathBuf; 2],
+    /// Whether a disk was full before the start. The probe may release the reserve before the error is examined.
+    was_full: bool,
+}
+
+impl StartupSpaceCheck {
+    pub(crate) fn before_start(data_dir: &Path) -> Self {
+        let dirs = [data_dir.to_owned(), data_dir.join("raft")];
+        let was_full = dirs.iter().any(|dir| lacks_space_to_start(dir));
+        Self { dirs, was_full }
+    }
+
+    pub(crate) fn is_out_of_space(&self, error: &anyhow::Error) -> bool {
+        if self.was_full || error.chain().any(reports_full_disk) {
+            return true;
+        }
+        self.dirs
+            .iter()
+            .any(|dir| lacks_space_to_start(dir) || rejects_new_file(dir))
+    }
+}
+
+fn reports_full_disk(error: &(dyn std::error::Error + 'static)) -> bool {
+    if let Some(ConsensusError::Storage { kind: Some(kind), .. }) = error.downcast_ref::<ConsensusError>() {
+        return is_full(&io::Error::from(*kind));
+    }
+    let Some(error) = error.downcast_ref::<io::Error>() else {
+        return false;
+    };
+    // The chain of sources skips the error that an `io::Error` wraps.
+    match error.get_ref() {
+        Some(wrapped) => is_full(error) || reports_full_disk(wrapped),
+        None => is_full(error),
+    }
+}
+
+/// Measures the disk without changing the reserve. It returns `false` if the disk cannot be measured.
+fn lacks_space_to_start(dir: &Path) -> bool {
+    let Ok(stats) = nix::sys::statvfs::statvfs(dir) else {
+        return false;
+    };
+    let free = stats.blocks_available().saturating_mul(stats.fragment_size());
+    let inodes = Inodes::of(dir).ok().flatten();
+    is_too_full_to_start(free, inodes)
+}
+
+fn is_too_full_to_start(free: u64, inodes: Option<Inodes>) -> bool {
+    free < MIN_START_BYTES || inodes.is_some_and(|inodes| inodes.free < MIN_INODES)
+}
+
+/// Detects a full disk that reports free space, such as Btrfs without room for metadata.
+fn rejects_new_file(dir: &Path) -> bool {
+    create_and_remove(&dir.join(STARTUP_PROBE_FILE)).is_err_and(|error| is_full(&error))
 }
 
 /// Waits until the disk has enough space for the node to start, or cannot be measured.
 pub(crate) async fn wait_for_space(dir: &Path) {
-    let lacks_inodes = |space: DiskSpace| space.inodes.is_some_and(|inodes| inodes.free < MIN_INODES);
-    let is_full = || check(dir, None).is_some_and(|space| space.free < MIN_START_BYTES || lacks_inodes(space));
+    let is_full = || check(dir, None).is_some_and(|space| is_too_full_to_start(space.free, space.inodes));
     // The first check may delete the reserve.
     if is_full() && is_full() {
         tracing::error!(dir = %dir.display(), "the disk is full; the node starts again when you free space or inodes");
@@ -316,7 +370,33 @@ fn update_reserve(path: &Path, free: u64) -> io::Result<()> {
 mod tests {
     use std::os::unix::fs::MetadataExt;
 
+    use conclave_filesync::FileSyncError;
+
     use super::*;
+
+    #[test]
+    fn failed_start_is_out_of_space_by_error_type_or_measurement_but_not_by_text() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut space_check = StartupSpaceCheck::before_start(dir.path());
+        let no_space = || io::Error::from(Errno::ENOSPC);
+        let raft_error = ConsensusError::Storage {
+            what: "open the raft storage",
+            kind: Some(io::ErrorKind::StorageFull),
+            reason: String::new(),
+        };
+        for error in [
+            anyhow::Error::new(no_space()).context("prepare a directory"),
+            anyhow::Error::new(io::Error::other(no_space())),
+            anyhow::Error::new(FileSyncError::system("create", "files")(no_space())),
+            anyhow::Error::new(raft_error),
+        ] {
+            assert!(space_check.is_out_of_space(&error), "{error:#}");
+        }
+        let text_only = anyhow::Error::msg(no_space().to_string());
+        assert!(!space_check.is_out_of_space(&text_only));
+        space_check.was_full = true;
+        assert!(space_check.is_out_of_space(&text_only));
+    }
 
     #[test]
     fn inodes_have_a_threshold_and_a_reserve_like_bytes() {

@@ -128,6 +128,7 @@ async fn run_until(
         stores: Tasks::on_runtime(services_runtime, "stores"),
         services: Tasks::on_runtime(services_runtime, "services"),
     };
+    let space_check = disk::StartupSpaceCheck::before_start(&config.data_dir);
     let starting = start_node(
         &config,
         preflight,
@@ -139,7 +140,7 @@ async fn run_until(
     );
     let node = match Box::pin(starting).await {
         Ok(node) => node,
-        Err(error) if disk::is_out_of_space(&error) => {
+        Err(error) if space_check.is_out_of_space(&error) => {
             tracing::error!("failed to start on a full disk; retrying when it has space: {error:#}");
             let waiting = async {
                 join_all(groups.all().map(|group| group.stop(STOP_TIMEOUT))).await;
