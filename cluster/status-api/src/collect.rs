@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::history::Head;
-use crate::peer_reports::{PeerReports, PeerResponse};
+use crate::peer_reports::{PeerReports, PeerResponse, ReportError};
 
 /// How long a status waits for a new leader, so that a leadership transfer does not appear as an outage.
 const ELECTION_WAIT: FailureTimeout = FailureTimeout::from_millis(300);
@@ -156,8 +156,10 @@ impl StatusCollector {
         let with_skews = responses.into_iter().zip(skews(&readings));
         with_skews
             .map(|((node, response), skew)| {
+                let is_starting = matches!(response.report, Err(ReportError::Starting));
                 let report = response.report.map_err(|error| error.to_string());
-                NodeStatus::from_report(node, report, skew, node.id == me)
+                let status = NodeStatus::from_report(node, report, skew, node.id == me);
+                NodeStatus { is_starting, ..status }
             })
             .collect()
     }

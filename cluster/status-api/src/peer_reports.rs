@@ -29,7 +29,7 @@ const REFRESH_AGE: Duration = Duration::from_secs(2);
 pub(crate) enum ReportError {
     #[error("the leader has marked it as down")]
     MarkedDown,
-    #[error("{}", conclave_status::NodeStatus::STARTING)]
+    #[error("its manager is still starting")]
     Starting,
     #[error("did not respond within {} ms", .0.as_millis())]
     Timeout(Duration),

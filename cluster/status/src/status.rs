@@ -93,6 +93,9 @@ pub struct NodeStatus {
     pub status: Health,
     /// Whether the leader considers the node alive.
     pub alive: bool,
+    /// Whether the node's manager responds, but has no report yet. The field is omitted if it is false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_starting: bool,
     /// The node's problems.
     pub causes: Vec<Cause>,
     /// The node's own report, or `None` if it did not respond.
@@ -141,13 +144,6 @@ pub struct ClusterStatus {
 }
 
 impl NodeStatus {
-    /// The cause of a manager that responds, but has no report yet.
-    pub const STARTING: &str = "its manager is still starting";
-
-    pub fn is_starting(&self) -> bool {
-        self.causes.iter().any(|cause| cause.why == Self::STARTING)
-    }
-
     /// Derives a node's status from its report, or from the error that occurred instead.
     pub fn from_report(
         record: &conclave_cluster_state::NodeRecord,
@@ -201,6 +197,7 @@ impl NodeStatus {
             ports: record.ports.clone(),
             status,
             alive: record.alive,
+            is_starting: false,
             causes,
             report,
         }

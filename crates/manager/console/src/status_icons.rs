@@ -123,7 +123,7 @@ pub(crate) fn health_status(status: HealthStatus) -> (StatusIcon, &'static str) 
 
 pub(crate) fn node_status(node: &NodeStatus) -> (StatusIcon, &'static str) {
     match node.status {
-        _ if node.is_starting() => (StatusIcon::InProgress, "Starting"),
+        _ if node.is_starting => (StatusIcon::InProgress, "Starting"),
         _ if node.report.is_none() => (StatusIcon::Failed, "Down"),
         Health::Healthy => (StatusIcon::Active, "Healthy"),
         Health::Degraded => (StatusIcon::Warning, "Degraded"),

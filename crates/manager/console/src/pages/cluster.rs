@@ -163,7 +163,7 @@ fn down_nodes(status: &ClusterStatus) -> Vec<&str> {
     let down = status
         .nodes
         .iter()
-        .filter(|node| node.report.is_none() && !node.is_starting());
+        .filter(|node| node.report.is_none() && !node.is_starting);
     down.map(|node| node.name.as_str()).collect()
 }
 
@@ -228,7 +228,7 @@ fn render_root_cause(status: &ClusterStatus, root: &RootCause<'_>) -> Markup {
         _ if down.contains(&cause.what.as_str()) => format!("{} is down", cause.what),
         _ => format!("{}: {}", cause.what, short_cause(&cause.why)),
     };
-    let is_starting = status.node(&cause.what).is_some_and(NodeStatus::is_starting);
+    let is_starting = status.node(&cause.what).is_some_and(|node| node.is_starting);
     let remedy = if is_starting {
         CauseCode::NodeStarting.remedy()
     } else {
@@ -290,7 +290,7 @@ fn render_restart(restart: &RollingRestart) -> Markup {
 fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, buttons: &Markup) -> Markup {
     let (icon, caption) = node_status(node);
     let now = clock::now();
-    let is_down = node.report.is_none() && !node.is_starting();
+    let is_down = node.report.is_none() && !node.is_starting;
     let last_seen = status.last_seen(&node.name);
     // A leader recorded this time, so it is also known after every observer has restarted.
     let marked_down_at = node.causes.iter().find_map(|cause| cause.since).filter(|_| !node.alive);
@@ -304,7 +304,7 @@ fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, 
             div {
                 div.title {
                     h2 { span.state { (icon.with_aria_label(caption)) (node.name) } }
-                    @if node.is_starting() { span.tag { "Starting" } }
+                    @if node.is_starting { span.tag { "Starting" } }
                     @else if is_down {
                         span.ill { "Down" @if let Some(since) = down_since { " for " (format_duration(since, now)) } }
                     }
@@ -332,7 +332,7 @@ fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, 
                     }
                 } }
                 p.dim.small { "Version " (report.version) }
-            } @else if node.is_starting() {
+            } @else if node.is_starting {
                 p { "The manager is starting, and rejoins automatically." }
                 div {}
             } @else {
