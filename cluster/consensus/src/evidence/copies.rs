@@ -158,11 +158,10 @@ impl RemovalFacts {
     }
 
     fn check_metrics(&self) -> Result<String, Objection> {
-        let is_source = self
-            .reports
-            .get(&self.leaving)
-            .is_some_and(|report| !report.is_copying_metrics());
-        if is_source && self.remaining().all(|(_, report)| report.is_copying_metrics()) {
+        // A node that does not respond may have the complete history, and the other nodes wait for it.
+        let own_report = self.reports.get(&self.leaving);
+        let may_be_source = own_report.is_none_or(|report| !report.is_copying_metrics());
+        if may_be_source && self.remaining().all(|(_, report)| report.is_copying_metrics()) {
             return Err(Objection::NeededCopy(
                 "all other nodes are still copying the metric history".to_owned(),
             ));
@@ -295,6 +294,21 @@ mod tests {
             let spare = facts(&changed[1..], pointer, &value);
             assert!(spare.decide(DataLoss::Refuse).is_ok(), "{pointer}");
         }
+    }
+
+    #[test]
+    fn a_silent_node_is_needed_while_all_others_are_copying_metrics() {
+        let decide = |copying: &[u64], data_loss| {
+            let mut facts = facts(copying, "/metrics/details/is_copying_history", &json!(true));
+            facts.reports.remove(&NodeId(3));
+            facts.decide(data_loss)
+        };
+        assert!(matches!(
+            decide(&[1, 2], DataLoss::Refuse),
+            Err(Objection::NeededCopy(_))
+        ));
+        assert!(decide(&[1, 2], DataLoss::Accept).is_ok());
+        assert!(decide(&[2], DataLoss::Refuse).is_ok());
     }
 
     #[test]
