@@ -31,6 +31,10 @@ struct Unpickler<'a> {
 }
 
 pub(super) fn read(bytes: &[u8]) -> Result<Value, String> {
+    read_within(bytes, MAX_EXPANDED_BYTES)
+}
+
+fn read_within(bytes: &[u8], mut budget: usize) -> Result<Value, String> {
     let mut unpickler = Unpickler {
         remaining: bytes,
         ..Unpickler::default()
@@ -44,7 +48,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<Value, String> {
     let value = unpickler
         .stack
         .last()
-        .and_then(|top| unpickler.to_json(*top, 0, &mut { MAX_EXPANDED_BYTES }));
+        .and_then(|top| unpickler.to_json(*top, 0, &mut budget));
     value.ok_or_else(|| "the pickle is empty, recursive or too large".into())
 }
 
@@ -174,24 +178,47 @@ impl<'a> Unpickler<'a> {
     }
 
     fn to_json(&self, index: usize, depth: usize, budget: &mut usize) -> Option<Value> {
-        let text = if let Object::Plain(Value::String(text)) = &self.heap[index] {
-            text.len()
-        } else {
-            0
-        };
-        *budget = budget
-            .checked_sub(size_of::<Value>() + text)
-            .filter(|_| depth <= MAX_DEPTH)?;
-        let mut inner = |index: &usize| self.to_json(*index, depth + 1, budget);
-        let key = |key: Value| key.as_str().map_or_else(|| key.to_string(), str::to_owned);
+        *budget = budget.checked_sub(size_of::<Value>()).filter(|_| depth <= MAX_DEPTH)?;
         match &self.heap[index] {
-            Object::Plain(value) => Some(value.clone()),
-            Object::List(items) => items.iter().map(inner).collect(),
-            Object::Dict(items) => items
-                .chunks(2)
-                .map(|pair| Some((key(inner(pair.first()?)?), inner(pair.get(1)?)?)))
+            Object::Plain(value) => {
+                *budget = budget.checked_sub(allocated_bytes(value))?;
+                Some(value.clone())
+            }
+            Object::List(items) => items
+                .iter()
+                .map(|item| self.to_json(*item, depth + 1, budget))
                 .collect(),
+            Object::Dict(items) => {
+                let entries = items.chunks(2).map(|pair| {
+                    let key = self.to_key(*pair.first()?, depth + 1, budget)?;
+                    let value = self.to_json(*pair.get(1)?, depth + 1, budget)?;
+                    Some((key, value))
+                });
+                entries.collect()
+            }
         }
+    }
+
+    fn to_key(&self, index: usize, depth: usize, budget: &mut usize) -> Option<String> {
+        match self.to_json(index, depth, budget)? {
+            Value::String(text) => Some(text),
+            other => {
+                // Escaping doubles the length at each level of keys inside keys.
+                let text = other.to_string();
+                *budget = budget.checked_sub(text.capacity())?;
+                Some(text)
+            }
+        }
+    }
+}
+
+/// Estimates the memory that a copy of a string or of a large integer allocates.
+fn allocated_bytes(value: &Value) -> usize {
+    const SMALLEST_MAP_BYTES: usize = 512;
+    match value {
+        Value::String(text) => text.len(),
+        Value::Object(map) => SMALLEST_MAP_BYTES + map.values().map(allocated_bytes).sum::<usize>(),
+        _ => 0,
     }
 }
 
@@ -288,6 +315,17 @@ for protocol in range(2, 6): print(pickle.dumps(plan, protocol).hex())";
             "1361129467683753853853498429727072845824"
         );
         assert_eq!(read(b"G\x7f\xf0\0\0\0\0\0\0.").unwrap(), "\0Infinity");
+    }
+
+    #[test]
+    fn shared_integers_and_nested_keys_count_towards_the_memory_limit() {
+        let integer = [b"\x8a\xff".as_slice(), &[7; 255], b"q\x01"].concat();
+        let shared_integers = [b"(".as_slice(), &integer, &b"h\x01".repeat(100), b"t."].concat();
+        let nested_keys = ["}".repeat(17), "Ns".repeat(16), ".".into()].concat();
+        for pickle in [&shared_integers, nested_keys.as_bytes()] {
+            assert!(read(pickle).unwrap().to_string().len() > 50_000);
+            assert!(read_within(pickle, 50_000).unwrap_err().contains("too large"));
+        }
     }
 
     #[test]
