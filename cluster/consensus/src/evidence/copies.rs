@@ -22,6 +22,8 @@ pub(crate) enum Objection {
          them first"
     )]
     NoMajority,
+    #[error("a membership change is still in progress: start the nodes that are down, and retry")]
+    MembershipChange,
     #[error(
         "{0}. Retry when `conclave status` shows that the other nodes have caught up. If they never can, run \
          `conclave cluster remove --accept-data-loss` on another node"
@@ -89,7 +91,7 @@ impl RemovalFacts {
     }
 
     fn check_majority(&self) -> Result<String, Objection> {
-        let voters = self.voters.as_ref().ok_or(Objection::NoMajority)?;
+        let voters = self.voters.as_ref().ok_or(Objection::MembershipChange)?;
         let responding: Vec<&NodeRecord> = self.remaining().map(|(node, _)| node).collect();
         let keeps_voters = self.keeps_majority(voters, &responding);
         let keeps_quorum_members = self.keeps_majority(&self.quorum_members(), &responding);
@@ -309,6 +311,13 @@ mod tests {
         ));
         assert!(decide(&[1, 2], DataLoss::Accept).is_ok());
         assert!(decide(&[2], DataLoss::Refuse).is_ok());
+    }
+
+    #[test]
+    fn a_removal_waits_for_a_membership_change() {
+        let mut facts = facts(&[], "", &Value::Null);
+        facts.voters = None;
+        assert_eq!(facts.decide(DataLoss::Accept), Err(Objection::MembershipChange));
     }
 
     #[test]
