@@ -319,8 +319,8 @@ cause_codes! {
         "Run `cfy executions get` with its ID to see what it waits for, and `cfy executions cancel --kill` to end it.";
     LocksBlocking = "locks_blocking", Warning,
         "Statements of the managers have waited for a database lock for more than 5 s.",
-        "End the transaction that holds the lock. Its user can do so with `pg_terminate_backend`, and \
-         `conclave database login remove` closes all sessions of a user.";
+        "End the transaction that holds the lock. Its user can do so with `pg_terminate_backend`. \
+         `conclave database login remove` closes all sessions of a user, but also deletes that user.";
     OperatorCertificateExpiring = "operator_certificate_expiring", Warning,
         "The certificate in a node's `tls.certificate_file` expires soon.",
         "Run `conclave cluster certificates install` with a new certificate, or replace the files that the node's \

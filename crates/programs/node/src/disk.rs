@@ -24,7 +24,7 @@ const NEW_PROBE_FILE: &str = "disk-probe.new";
 const STARTUP_PROBE_FILE: &str = "disk-probe.startup";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESERVE_FILE: &str = "reserve";
-/// The size of four WAL segments.
+/// The size of four of the largest WAL segments.
 const RESERVE_BYTES: u64 = 64 << 20;
 /// Free space below which the reserve is deleted.
 const RELEASE_BELOW_BYTES: u64 = 32 << 20;

@@ -167,8 +167,8 @@ pub(crate) enum ClusterCommand {
     Status(NodeArgs),
     /// Back up the cluster state: members, settings, encryption keys and the file manifest.
     ///
-    /// The backup contains neither the database nor the contents of files. Protect it like a password. It is
-    /// not needed if `backup.passphrase_file` is set, because `conclave backup create` then includes the same.
+    /// The backup contains neither the database nor the contents of files. Protect it like a password. If
+    /// `backup.passphrase_file` is set, `conclave backup create` includes the same state.
     #[command(after_help = "Example:\n  conclave cluster backup /root/cluster-state.backup")]
     Backup {
         #[command(flatten)]
