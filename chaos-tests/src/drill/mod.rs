@@ -29,10 +29,10 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Size of each node's disk. It holds the WAL retained for standbys, the database, and the 512 MiB of free space that a
 /// node needs to store metrics.
 pub const DISK_MEBIBYTES: u32 = 2048;
-/// Number of WAL segments that makes the primary need disk space.
-const WAL_SEGMENTS_TO_FILL_PRIMARY: u32 = 80;
-/// Number of WAL segments that makes a standby need disk space without filling the primary's disk.
-const WAL_SEGMENTS_TO_FILL_STANDBY: u32 = 20;
+/// The amount of WAL that makes the primary need disk space.
+const WAL_MIB_TO_FILL_PRIMARY: u32 = 1280;
+/// The amount of WAL that uses up a standby's reserve without filling the primary's disk.
+const WAL_MIB_TO_FILL_STANDBY: u32 = 160;
 /// Maximum replication lag of a recovered cluster. It allows for what the clients write between the queries to two
 /// nodes.
 const LAG_MAX_BYTES: i64 = 4 << 20;
@@ -264,13 +264,13 @@ impl Drill {
                 self.wait_for_writes(&all_except(standby)).await
             }
             Fault::FillDisk => {
-                let filler = self.fill_disk_and_write(primary, WAL_SEGMENTS_TO_FILL_PRIMARY).await?;
+                let filler = self.fill_disk_and_write(primary, WAL_MIB_TO_FILL_PRIMARY).await?;
                 self.wait_for_writes(&survivors).await?;
                 self.hold(500..3000).await;
                 std::fs::remove_file(filler).map_err(|error| error.to_string())
             }
             Fault::FillStandbyDisk => {
-                let filler = self.fill_disk_and_write(standby, WAL_SEGMENTS_TO_FILL_STANDBY).await?;
+                let filler = self.fill_disk_and_write(standby, WAL_MIB_TO_FILL_STANDBY).await?;
                 self.wait_for_writes(&all_except(standby)).await?;
                 self.hold(500..3000).await;
                 std::fs::remove_file(filler).map_err(|error| error.to_string())
@@ -519,7 +519,7 @@ impl Drill {
 
     /// Fills a node's disk with a file, and then makes the primary start up to `segments` new WAL segments. Many are
     /// needed, because recycled segments take no additional space. Returns the file's path.
-    async fn fill_disk_and_write(&self, number: u8, segments: u32) -> Result<std::path::PathBuf, String> {
+    async fn fill_disk_and_write(&self, number: u8, wal_mib: u32) -> Result<std::path::PathBuf, String> {
         // A primary hands over while its disk fills up, which closes this connection. A connection that was opened
         // later would fill the successor's disk as well.
         let connected = self.ledger.access().connect_via_proxy(number).await;
@@ -532,14 +532,9 @@ impl Drill {
         while file.write_all(&block).is_ok() {}
         while file.write_all(&small).is_ok() {}
 
-        for _ in 0..segments {
-            let step = async {
-                // A logical message writes WAL without a table, which would need disk space too.
-                client
-                    .batch_execute("SELECT pg_logical_emit_message(false, 'noise', 'noise')")
-                    .await?;
-                client.batch_execute("SELECT pg_switch_wal()").await
-            };
+        for _ in 0..wal_mib {
+            // A logical message writes WAL without a table, which would need disk space too.
+            let step = client.batch_execute("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 1 << 20))");
             if !matches!(tokio::time::timeout(STATEMENT_TIMEOUT, step).await, Ok(Ok(()))) {
                 break;
             }
