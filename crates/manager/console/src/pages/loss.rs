@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::formatting::pluralize;
 use crate::status_icons::{StatusIcon, instance_icon};
 
+const COMPONENT: &str = "cloudify.nodes.Component";
 const CONTAINED_IN: &str = "cloudify.relationships.contained_in";
 const MAX_NAMED_NODES: usize = 8;
 
@@ -61,6 +62,10 @@ fn scaling_group<'d>(deployment: &'d Deployment, name: &str) -> NodeGroup<'d> {
 }
 
 impl NodeOutline {
+    fn is_component(&self) -> bool {
+        self.type_hierarchy.iter().any(|name| name == COMPONENT)
+    }
+
     fn is_contained_in(&self, container: &str) -> bool {
         let mut links = self.relationships.iter().map(stored::read::<Relationship<'_>>);
         links.any(|link| link.target_id == container && link.type_hierarchy.contains(&CONTAINED_IN))
@@ -79,6 +84,9 @@ impl Outline {
     pub(super) fn loss(&self, deployment: &Deployment, workflow: &str, parameters: &Value) -> Option<String> {
         let declared = deployment.workflow(workflow).map(|workflow| &workflow.parameters);
         let parameters = &with_defaults(parameters, declared.unwrap_or(&Value::Null));
+        if matches!(workflow, "stop" | "restart") {
+            return self.stop_loss(&stored::read(parameters));
+        }
         if !is_destructive(workflow, parameters) {
             return None;
         }
@@ -94,15 +102,23 @@ impl Outline {
                 "{instance}, its host and everything on that host, with their data"
             ));
         }
-        let own = self.selected_instances(parameters);
+        let own = self.selected_instances(parameters, |_| true);
         let has_children = parameters.recursive && deployment.has_sub_deployments;
         let children = has_children.then(|| "the instances of all child deployments".to_owned());
         let parts: Vec<String> = own.into_iter().chain(children).collect();
         (!parts.is_empty()).then(|| format!("{}, with their data", parts.join(" and ")))
     }
 
-    /// Names the existing instances that match all selectors, such as `3 instances (2 of web, 1 of db)`.
-    fn selected_instances(&self, parameters: &DeletionParameters) -> Option<String> {
+    /// Names the selected components, because stopping a component uninstalls its child.
+    fn stop_loss(&self, parameters: &DeletionParameters) -> Option<String> {
+        let components = self.selected_instances(parameters, NodeOutline::is_component)?;
+        Some(format!(
+            "the resources in the child deployments of {components}, with their data"
+        ))
+    }
+
+    /// Names the existing instances that match `filter` and all selectors, such as `3 instances (2 of web, 1 of db)`.
+    fn selected_instances(&self, parameters: &DeletionParameters, filter: fn(&NodeOutline) -> bool) -> Option<String> {
         let is_selected = |selector: &[Value], candidates: &[String]| {
             let selected: Vec<&str> = selector.iter().filter_map(Value::as_str).collect();
             selected.is_empty()
@@ -111,7 +127,8 @@ impl Outline {
                     .any(|candidate| selected.contains(&candidate.as_str()))
         };
         let nodes = self.nodes.iter().filter(|node| {
-            is_selected(&parameters.node_ids, std::slice::from_ref(&node.id))
+            filter(node)
+                && is_selected(&parameters.node_ids, std::slice::from_ref(&node.id))
                 && is_selected(&parameters.type_names, &node.type_hierarchy)
         });
         let nodes: BTreeSet<&String> = nodes.map(|node| &node.id).collect();
@@ -171,4 +188,34 @@ fn abbreviated(mut parts: Vec<String>) -> String {
         parts.push("and more".into());
     }
     parts.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn stopping_deletes_only_the_resources_of_selected_components() {
+        let node = |id: &str, type_name: &str| NodeOutline {
+            id: id.into(),
+            type_hierarchy: vec![type_name.into()],
+            host_id: None,
+            relationships: Vec::new(),
+        };
+        let instance = |node: &str| InstanceOutline {
+            id: format!("{node}_1"),
+            node_id: node.into(),
+            state: "started".into(),
+        };
+        let outline = Outline {
+            nodes: vec![node("db", COMPONENT), node("web", "cloudify.nodes.Root")],
+            instances: vec![instance("db"), instance("web")],
+        };
+        let loss = outline.stop_loss(&DeletionParameters::default()).unwrap();
+        assert!(loss.contains("1 instance (1 of db)"), "{loss}");
+        let only_web = json!({"node_ids": ["web"]});
+        assert_eq!(outline.stop_loss(&stored::read(&only_web)), None);
+    }
 }
