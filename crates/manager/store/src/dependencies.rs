@@ -348,7 +348,9 @@ pub(crate) async fn insert_dependencies(
 /// dependents are ignored:
 /// - those that are running or waiting to run a disruptive workflow themselves;
 /// - for an uninstall, those that only read capabilities and are not installed;
-/// - a parent that is running any workflow or is on another manager, because it manages its components;
+/// - a parent that is running any workflow, if the request can be its own: its operations act as the creator of the
+///   execution, or as the user in `client`, who has created the child;
+/// - a parent on another manager, because it manages its components;
 /// - for a workflow, the deployment's own components;
 /// - children, if `with_children` is set because they are removed too.
 pub(crate) async fn reject_if_depended_on(
@@ -405,7 +407,8 @@ pub(crate) async fn reject_if_depended_on(
             AND {creator_sees_target}
             AND NOT EXISTS (SELECT FROM executions e WHERE e.deployment_row_id = i.source_row_id
                 AND e.status IN ('started', 'pending', 'queued')
-                AND (e.workflow_id = ANY($2) OR i.dependency_creator LIKE 'component.%'))
+                AND (e.workflow_id = ANY($2) OR (i.dependency_creator LIKE 'component.%' AND EXISTS (
+                    SELECT FROM users u WHERE u.username = $5 AND u.id IN (e.created_by, t.created_by)))))
             AND NOT (s.row_id IS NULL AND i.dependency_creator LIKE 'component.%')
             AND NOT ($3 AND i.dependency_creator LIKE '%.get_capability' AND s.row_id IS NOT NULL AND NOT EXISTS (
                 SELECT FROM node_instances n

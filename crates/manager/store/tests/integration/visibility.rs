@@ -3,9 +3,9 @@
 
 use conclave_model::{BlueprintId, DeploymentId, SecretKey, SiteName};
 use conclave_store::{
-    GroupChange, GroupMembers, ListQuery, Member, NestedItem, NewBlueprint, NewDeployment, NewExecution, NewInstance,
-    NewNode, NewProvider, NewSecret, NewSite, Resource, SiteChange, Store, StoreError, TenantScope, TenantUser,
-    Visibility, WritableTenant,
+    GroupChange, GroupMembers, ListQuery, Member, NestedItem, NewBlueprint, NewDependency, NewDeployment, NewExecution,
+    NewInstance, NewNode, NewProvider, NewSecret, NewSite, Resource, SiteChange, Store, StoreError, TenantScope,
+    TenantUser, Visibility, WritableTenant,
 };
 use conclave_testkit_store::TestDatabase;
 use conclave_testkit_store::fixtures::new_deployment;
@@ -127,6 +127,25 @@ fn site(tenant: &str, name: &str, visibility: Visibility, creator: i32) -> NewSi
     }
 }
 
+fn installation(id: &str, creator: i32) -> NewExecution {
+    NewExecution {
+        id: ExecutionId(Uuid::now_v7()),
+        deployment: proofs::object(NORTH, id),
+        workflow: "install".into(),
+        parameters: json!({}),
+        creator,
+        is_dry_run: false,
+        allow_custom_parameters: false,
+        force: false,
+        ignore_dependents: false,
+        queue: false,
+        scheduled_for: None,
+        group: None,
+        wait_after_fail: 600,
+        token_hash: id.into(),
+    }
+}
+
 /// Creates Anna's resources with one visibility, each named after that visibility.
 async fn create_resources(store: &Store, anna: i32, visibility: Visibility) {
     let id = visibility.as_str();
@@ -165,22 +184,7 @@ async fn create_resources(store: &Store, anna: i32, visibility: Visibility) {
     };
     store.secret_create(&as_anna, &secret).await.unwrap();
     store.site_create(&site(NORTH, id, visibility, anna)).await.unwrap();
-    let execution = NewExecution {
-        id: ExecutionId(Uuid::now_v7()),
-        deployment: proofs::object(NORTH, id),
-        workflow: "install".into(),
-        parameters: json!({}),
-        creator: anna,
-        is_dry_run: false,
-        allow_custom_parameters: false,
-        force: false,
-        ignore_dependents: false,
-        queue: false,
-        scheduled_for: None,
-        group: None,
-        wait_after_fail: 600,
-        token_hash: id.into(),
-    };
+    let execution = installation(id, anna);
     store.execution_create(&execution).await.unwrap();
     let kind = EventKind::Event {
         event_type: "workflow_started".into(),
@@ -453,4 +457,42 @@ async fn deployment_needs_visible_site_and_follows_site_changes() {
     assert_eq!(hill["location"], "32.5, 34.0");
     store.site_delete(&own("valley").await).await.unwrap();
     assert_eq!(site_now().await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_parents_workflow_does_not_let_other_users_uninstall_its_child() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    let anna = store.user_id(&"anna".into()).await.unwrap();
+    let component = NewDependency {
+        creator: "component.node".into(),
+        target: Some("child".into()),
+        ..NewDependency::default()
+    };
+    for (id, dependencies) in [("child", Vec::new()), ("parent", vec![component])] {
+        store
+            .blueprint_create(&blueprint(NORTH, id, Visibility::TENANT, anna))
+            .await
+            .unwrap();
+        let new = NewDeployment {
+            dependencies,
+            ..deployment(NORTH, id, Visibility::TENANT, anna)
+        };
+        store.deployment_create(&new).await.unwrap();
+    }
+    let start = async |id: &str, workflow: &str, creator: i32| {
+        let new = NewExecution {
+            workflow: workflow.into(),
+            queue: true,
+            token_hash: format!("{id}-{creator}"),
+            ..installation(id, creator)
+        };
+        store.execution_create(&new).await
+    };
+    let admin = 0;
+    start("parent", "scale", anna).await.unwrap();
+    let rejected = start("child", "uninstall", admin).await;
+    assert!(matches!(rejected, Err(StoreError::InUse(_))), "{rejected:?}");
+    start("parent", "scale", admin).await.unwrap();
+    start("child", "uninstall", admin).await.unwrap();
 }
