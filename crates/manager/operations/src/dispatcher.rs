@@ -19,6 +19,7 @@ use crate::services::{OperationServices, Origin};
 
 /// The task name of script operations.
 pub const SCRIPT_TASK: &str = "script_runner.tasks.run";
+const FILE_SCHEME: &str = "file://";
 
 /// The runner that is selected for an operation.
 enum Runner {
@@ -182,6 +183,10 @@ impl Dispatcher {
                 uses_library
             }
             // If the script cannot be read, the script runner reports the error.
+            (None, Some(path)) if path.starts_with(FILE_SCHEME) => {
+                let script = self.read_file(&call.context, &path[FILE_SCHEME.len()..]).await;
+                script.is_ok_and(|script| imports_cloudify(&script))
+            }
             (None, Some(path)) => {
                 let script = services.resource(&path, Origin::Script).await;
                 script.is_ok_and(|script| mentions_cloudify(&script))
@@ -191,6 +196,15 @@ impl Dispatcher {
         let runner = if uses_library { Runner::Python } else { Runner::Process };
         Ok((runner, call))
     }
+}
+
+/// Returns whether a script imports Cloudify's library. A local script that only mentions it, as in the path
+/// `/opt/cloudify`, keeps the machine's interpreter and packages.
+fn imports_cloudify(script: &[u8]) -> bool {
+    String::from_utf8_lossy(script).lines().any(|line| {
+        let mut words = line.trim_start().split([' ', '.', ',']);
+        matches!(words.next(), Some("from" | "import")) && words.next() == Some("cloudify")
+    })
 }
 
 /// Replaces the URL of a Python script in the inputs with its downloaded source.

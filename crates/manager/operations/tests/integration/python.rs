@@ -514,3 +514,14 @@ async fn a_read_timeout_of_the_only_manager_is_retryable_if_it_hangs() {
     let outcome = Fixture::new().run("plugin.calls_hung_manager", json!({})).await;
     assert_eq!(outcome, Outcome::Succeeded(json!("ConnectionError")));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_local_python_script_can_import_the_library() {
+    let fixture = Fixture::new();
+    let path = fixture.root.path().join("modules/local.py");
+    let script = "from cloudify import ctx\nctx.returns(ctx.deployment.id)\n";
+    tokio::fs::write(&path, script).await.unwrap();
+    let inputs = json!({"script_path": format!("file://{}", path.display())});
+    let outcome = fixture.run("script_runner.tasks.run", inputs).await;
+    assert_eq!(outcome, Outcome::Succeeded(json!("d1")));
+}
