@@ -249,6 +249,20 @@ async fn a_cascading_workflow_runs_on_all_components_or_on_none() {
             .await,
         ["child", "parent"]
     );
+
+    // Cancelling the parent's execution leaves an earlier and a later execution of the child alone.
+    let schedule = async |deployment: &str| {
+        let start = json!({"deployment_id": deployment, "workflow_id": "audit", "scheduled_time": "209901010000+0000"});
+        api.send("POST /executions", start).await
+    };
+    schedule("child").await;
+    let cascading = schedule("parent").await;
+    schedule("child").await;
+    let control = format!("POST /executions/{}", cascading["id"].as_str().unwrap());
+    api.send(&control, json!({"action": "cancel"})).await;
+    let audits = "/executions?deployment_id=child&workflow_id=audit&_sort=created_at";
+    let statuses = api.column(audits, "status").await;
+    assert_eq!(statuses[1..], ["scheduled", "cancelled", "scheduled"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -387,6 +401,9 @@ node_templates:
   catalog:
     type: cloudify.nodes.Blueprint
     properties: {resource_config: {id: small, blueprint_archive: small.yaml, main_file_name: small.yaml}}
+  borrowed:
+    type: cloudify.nodes.Blueprint
+    properties: {resource_config: {id: existing}}
   pin:
     type: cloudify.nodes.PasswordSecret
     properties: {secret_name: pin, length: 12, uppercase: -1, lowercase: -1, symbols: -1}
@@ -395,6 +412,7 @@ node_templates:
     properties: {secret_name: existing, use_secret_if_exists: true}
 ";
     let small = blueprint("node_templates: {a: {type: cloudify.nodes.Root}}");
+    api.upload("existing", &small, &[]).await;
     api.deploy("d", nodes, &[("small.yaml", &small)]).await;
     api.run("d", "install", json!({})).await;
     assert_eq!(api.get("/blueprints/small").await["state"], "uploaded");
@@ -409,7 +427,7 @@ node_templates:
     );
 
     api.run("d", "uninstall", json!({})).await;
-    assert_eq!(api.column("/blueprints", "id").await, ["d"]);
+    assert_eq!(api.column("/blueprints?_sort=id", "id").await, ["d", "existing"]);
     assert_eq!(api.column("/secrets", "key").await, ["existing"]);
 }
 

@@ -11,9 +11,11 @@ use conclave_store::{ListQuery, NewExecution};
 use crate::{Result, Session};
 
 impl Session {
-    /// Returns the components that a workflow of this deployment cascades to, at any depth.
-    async fn cascade_targets(&self, deployment: &DeploymentId, workflow: &str) -> Result<BTreeSet<DeploymentId>> {
-        let mut found = BTreeSet::new();
+    /// Returns the components that a workflow of this deployment cascades to, at any depth. Each component follows
+    /// its parent, so its execution is never older than the parent's.
+    async fn cascade_targets(&self, deployment: &DeploymentId, workflow: &str) -> Result<Vec<DeploymentId>> {
+        let mut seen = BTreeSet::new();
+        let mut found = Vec::new();
         let mut next = VecDeque::from([deployment.to_owned()]);
         while let Some(parent) = next.pop_front() {
             let children = self.store.component_deployments(self.tenant()?, &parent).await?;
@@ -25,7 +27,12 @@ impl Session {
                 .workflow(workflow)
                 .is_some_and(|declared| declared.is_cascading == Some(true))
             {
-                next.extend(children.into_iter().filter(|child| found.insert(child.clone())));
+                for child in children {
+                    if seen.insert(child.clone()) {
+                        found.push(child.clone());
+                        next.push_back(child);
+                    }
+                }
             }
         }
         Ok(found)
@@ -54,20 +61,32 @@ impl Session {
         Ok(prepared)
     }
 
-    /// Cancels or resumes the newest execution of the same workflow on each component, if its status allows that.
+    /// Returns the execution that `parent` has cascaded to a component. No link is stored, but one transaction creates
+    /// both, so it is the first of the same workflow and user between the creation and the start of `parent`.
+    async fn cascaded_execution(&self, parent: &Execution, child: &DeploymentId) -> Result<Option<Execution>> {
+        let mut query = ListQuery::all(self.scope())
+            .with("deployment_id", child)
+            .with("workflow_id", &parent.workflow_id);
+        query.range = vec![("created_at".into(), parent.created_at.0.to_string(), String::new())];
+        query.sort = vec![("created_at".into(), false)];
+        query.size = Some(1);
+        if let Some(creator) = &parent.owner.created_by {
+            query = query.with("created_by", creator);
+        }
+        let first = self.store.find::<Execution>(&query).await?.pop();
+        Ok(first.filter(|execution| parent.started_at.is_none_or(|start| execution.created_at <= start)))
+    }
+
+    /// Cancels or resumes the execution that `parent` has cascaded to each component, if its status allows that.
     pub(crate) async fn control_cascade(&self, parent: &Execution, action: &ExecutionAction) -> Result<()> {
         let Some(deployment) = &parent.deployment_id else {
             return Ok(());
         };
         for child in self.cascade_targets(deployment, &parent.workflow_id).await? {
-            let mut query = ListQuery::all(self.scope())
-                .with("deployment_id", &child)
-                .with("workflow_id", &parent.workflow_id);
-            (query.sort, query.size) = (vec![("created_at".into(), true)], Some(1));
-            let Some(newest) = self.store.find::<Execution>(&query).await?.pop() else {
+            let Some(execution) = self.cascaded_execution(parent, &child).await? else {
                 continue;
             };
-            let is_allowed = match (action, newest.status) {
+            let is_allowed = match (action, execution.status) {
                 (ExecutionAction::Resume | ExecutionAction::ForceResume, status) => {
                     [ExecutionStatus::Failed, ExecutionStatus::Cancelled].contains(&status)
                 }
@@ -78,7 +97,7 @@ impl Session {
                 }
             };
             if is_allowed {
-                self.control_one(newest.id, action).await?;
+                self.control_one(execution.id, action).await?;
             }
         }
         Ok(())

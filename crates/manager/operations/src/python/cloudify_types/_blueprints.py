@@ -151,9 +151,7 @@ def delete(manager: Manager, config: Json) -> None:
     properties = ctx.instance.runtime_properties
     is_external = config.get("external_resource")
     names = {version["id"] for version in _plan.blueprint_versions() if version["digest"] or not is_external}
-    if not is_external:
-        names.add(properties.get("blueprint", {}).get("id") or config.get("id") or ctx.instance.id)
-    else:
+    if is_external:
         names.discard(config.get("id"))
     for name in sorted(names):
         delete_unless_used("blueprint", manager.client.blueprints.delete, name)
