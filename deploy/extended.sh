@@ -51,14 +51,12 @@ suite_advisories() {
     cargo deny check advisories
 }
 
+# Only property tests have parameters. PROPTEST_CASES would override the small numbers that the expensive ones set.
 suite_properties() {
-    local filter='none()' manifest
-    for manifest in cluster/*/Cargo.toml crates/*/*/Cargo.toml; do
-        grep -q '^proptest' "$manifest" || continue
-        filter+=" + package(conclave-$(basename "$(dirname "$manifest")"))"
-    done
+    local names
+    names=$(git grep -h -A2 '#\[test\]' -- '*.rs' | grep -oP '^ +fn \K\w+(?=\((?!\)))' | paste -sd '|')
     unset PROPTEST_RNG_SEED
-    PROPTEST_CASES=${PROPTEST_CASES-5000} nextest --profile extended --success-output never -E "($filter) - test(/simulation::/)"
+    nextest --stress-count "${CONCLAVE_PROPERTY_ROUNDS-5}" -E "test(/(^|::)($names)\$/)"
 }
 
 suite_simulations() {
