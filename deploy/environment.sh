@@ -273,12 +273,11 @@ need_release() {
     mkdir -p "$dir/source"
     # The releases share their dependencies' artifacts. New file times make cargo rebuild the release's own crates.
     git -C "$repository" archive "$2" | tar -x --touch -C "$dir/source"
-    if [ "$profile" = release ]; then
-        # With the same optimization settings, a benchmark compares only the code. The profiles end both manifests.
-        sed -i '/^\[profile\.release\]/,$d' "$dir/source/Cargo.toml"
-        sed -n '/^\[profile\.release\]/,$p' "$repository/Cargo.toml" >> "$dir/source/Cargo.toml"
-    fi
-    CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 CARGO_TARGET_DIR="$cache/target-releases" \
+    # With the same profiles, each dependency is compiled once, and a benchmark compares only the code. The profiles end
+    # both manifests. Only the simulations need optimized project crates in the development build.
+    sed -i '/^\[profile\./,$d' "$dir/source/Cargo.toml"
+    sed -n '/^conclave-.*opt-level = 1$/d; /^\[profile\./,$p' "$repository/Cargo.toml" >> "$dir/source/Cargo.toml"
+    CARGO_INCREMENTAL=0 CARGO_TARGET_DIR="$cache/target-releases" \
         cargo build --quiet --manifest-path "$dir/source/Cargo.toml" --workspace --bin conclave --profile "$profile"
     cp --remove-destination "$cache/target-releases/$output/conclave" "$dir/conclave.new"
     mv "$dir/conclave.new" "$dir/conclave"
