@@ -15,8 +15,8 @@ use crate::{adopt, directory_section, temp_dir, tree};
 const MIB: u64 = 1 << 20;
 
 /// Creates a backup, followed by `segments` segments that each have a commit of `bytes` bytes.
-async fn back_up(dir: &Path, segments: u32, bytes: i32) -> (BackupRepository, Manifest) {
-    let postgres = TestPostgres::start().await;
+async fn back_up(dir: &Path, segment_mib: u64, segments: u32, bytes: i32) -> (BackupRepository, Manifest) {
+    let postgres = TestPostgres::with_segment_size(segment_mib).await;
     let client = client(postgres.port).await;
     let repository = adopt(&directory_section(dir), &system_id(&client).await).await;
     let manifest = create(&repository, &create_options(&postgres, dir)).await.unwrap();
@@ -41,9 +41,9 @@ fn used_bytes(directory: &Path) -> u64 {
     metadata.map(|metadata| metadata.blocks() * 512).sum()
 }
 
-async fn assert_restore_fits(segments: u32, bytes: i32) {
+async fn assert_restore_fits(segment_mib: u64, segments: u32, bytes: i32) {
     let dir = temp_dir();
-    let (repository, manifest) = back_up(dir.path(), segments, bytes).await;
+    let (repository, manifest) = back_up(dir.path(), segment_mib, segments, bytes).await;
     let source = RestoreSource::plan(repository, &manifest.system_id, Target::Latest, None, None);
     let source = source.await.unwrap();
     let peak = Arc::new(AtomicU64::new(0));
@@ -82,17 +82,17 @@ async fn assert_restore_fits(segments: u32, bytes: i32) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_needs_little_more_space_than_the_database() {
-    assert_restore_fits(16, 15 << 20).await;
+    assert_restore_fits(16, 16, 15 << 20).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test --extended backups"]
-async fn a_day_of_wal_needs_no_more_space() {
-    assert_restore_fits(1440, 100_000).await;
+async fn a_day_of_large_segments_needs_no_more_space() {
+    assert_restore_fits(16, 1440, 100_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test --extended backups"]
 async fn ten_days_of_wal_need_no_more_space() {
-    assert_restore_fits(14_400, 100_000).await;
+    assert_restore_fits(1, 14_400, 100_000).await;
 }
