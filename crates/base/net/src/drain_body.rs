@@ -4,6 +4,8 @@
 //! data is still in flight, its kernel resets the connection and the client may lose the response (RFC 9112, section
 //! 9.6). A request that is rejected for an invalid token would then look like a crash. If the body is too large to
 //! drain, the response includes `Connection: close` and the connection is closed.
+//!
+//! An HTTP/2 server resets only the stream, but some clients, such as curl 7.88, then lose the response too.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -29,7 +31,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn handle_and_drain(router: Router, request: Request<Incoming>) -> Result<Response, Infallible> {
     // A client that waits for `100 Continue` has not sent its body yet, and does not need to.
     let expects_continue = request.headers().contains_key(header::EXPECT);
-    if request.version() >= Version::HTTP_2 || request.body().is_end_stream() {
+    let is_http1 = request.version() < Version::HTTP_2;
+    // A gRPC stream declares no length and may never end, so its rejection must not wait.
+    let is_stream = !is_http1 && !request.headers().contains_key(header::CONTENT_LENGTH);
+    if is_stream || request.body().is_end_stream() {
         return router.oneshot(request).await;
     }
     let (return_sender, mut unread_body) = oneshot::channel();
@@ -41,9 +46,11 @@ pub(crate) async fn handle_and_drain(router: Router, request: Request<Incoming>)
     });
     let mut response = router.oneshot(request).await?;
     // A handler that still owns the body keeps reading it while it responds.
-    if let Ok(body) = unread_body.try_recv()
-        && (expects_continue || !try_drain(body).await)
-    {
+    let Ok(body) = unread_body.try_recv() else {
+        return Ok(response);
+    };
+    let is_drained = !expects_continue && try_drain(body).await;
+    if is_http1 && !is_drained {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(header::CONNECTION, close);
     }

@@ -1,9 +1,12 @@
 //! Tests of requests that are rejected before their body is read. The client must receive the response and be able to
 //! continue.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::Body;
 use axum::http::StatusCode;
 use axum::routing::post;
 use conclave_net::{
@@ -11,6 +14,7 @@ use conclave_net::{
     ServerTls, bind, new_key_and_request, serve,
 };
 use conclave_runtime::Tasks;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -97,5 +101,31 @@ async fn connection_close_is_announced_when_body_is_too_large_to_drain() {
     let response = String::from_utf8(response).unwrap().to_lowercase();
     assert!(response.starts_with("http/1.1 403"), "{response}");
     assert!(response.contains("connection: close"), "{response}");
+    tasks.stop(Duration::from_secs(1)).await;
+}
+
+#[tokio::test]
+async fn rejected_http2_body_is_read_before_the_response() {
+    // Together, the chunks exceed the flow control window and the client's buffer.
+    const CHUNKS: usize = 32;
+    const CHUNK_BYTES: usize = 64 << 10;
+    let tasks = Tasks::new("test");
+    let stream = TokioIo::new(connect(&tasks).await);
+    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream);
+    let (mut sender, connection) = handshake.await.unwrap();
+    let sent = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&sent);
+    let chunks = (0..CHUNKS).map(move |_| {
+        counter.fetch_add(1, Ordering::Relaxed);
+        std::io::Result::Ok(vec![b'x'; CHUNK_BYTES])
+    });
+    let body = Body::from_stream(futures::stream::iter(chunks));
+    let request = http::Request::post("https://node1/").header("content-length", CHUNKS * CHUNK_BYTES);
+    let response = tokio::select! {
+        response = sender.send_request(request.body(body).unwrap()) => response.unwrap(),
+        result = connection => panic!("the connection ended: {result:?}"),
+    };
+    assert_eq!(response.status(), StatusCode::FORBIDDEN);
+    assert_eq!(sent.load(Ordering::Relaxed), CHUNKS);
     tasks.stop(Duration::from_secs(1)).await;
 }
