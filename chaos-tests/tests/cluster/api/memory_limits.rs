@@ -102,7 +102,11 @@ async fn uploads_lists_of_plans_and_secret_schemas_have_memory_limits() {
     let test = TestCluster::standalone().await;
     let api = test.api(1);
     let with_property = json!({"properties": {"large": {"default": large_value()}}});
-    let operation = json!({"implementation": "script.run", "inputs": {"large": {"default": "x".repeat(100_000)}}});
+    let operation = json!({
+        "implementation": "script.run",
+        "executor": "central_deployment_agent",
+        "inputs": {"large": {"default": "x".repeat(100_000)}},
+    });
     let with_input = json!({"interfaces": {"own": {"run": operation}}});
     let no_ops: Value = (0..1000).map(|number| (format!("o{number}"), json!({}))).collect();
     let with_no_ops = json!({"interfaces": {"own": no_ops}});
