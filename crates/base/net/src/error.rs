@@ -1,7 +1,10 @@
 //! Errors for identities and connections.
 
+use std::error::Error;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+
+use crate::client::format_error_chain;
 
 /// An error from loading an identity or establishing a connection.
 #[derive(Debug, thiserror::Error)]
@@ -24,6 +27,9 @@ pub enum NetError {
     /// The peer is unreachable, or its identity cannot be verified.
     #[error("{peer}: {reason}")]
     Connect { peer: String, reason: String },
+    /// The certificate of an HTTPS server was rejected, so a retry cannot succeed.
+    #[error("{peer}: {reason}")]
+    UntrustedServer { peer: String, reason: String },
     /// No response arrived, but the server may have received the request.
     #[error("{peer}: {reason}")]
     NoResponse { peer: String, reason: String },
@@ -36,6 +42,30 @@ pub enum NetError {
         address: SocketAddr,
         source: std::io::Error,
     },
+}
+
+impl NetError {
+    /// Classifies a failure to connect to an HTTPS server.
+    pub(crate) fn from_connect_error(peer: String, error: &(dyn Error + 'static)) -> Self {
+        let reason = format_error_chain(error);
+        if is_invalid_certificate(error) {
+            Self::UntrustedServer { peer, reason }
+        } else {
+            Self::Connect { peer, reason }
+        }
+    }
+}
+
+fn is_invalid_certificate(error: &(dyn Error + 'static)) -> bool {
+    if let Some(tls_error) = error.downcast_ref::<rustls::Error>() {
+        return matches!(tls_error, rustls::Error::InvalidCertificate(_));
+    }
+    // The `source` of an I/O error skips the error that it wraps.
+    let io_error = error.downcast_ref::<std::io::Error>();
+    match io_error.and_then(std::io::Error::get_ref) {
+        Some(wrapped) => is_invalid_certificate(wrapped),
+        None => error.source().is_some_and(is_invalid_certificate),
+    }
 }
 
 impl From<rcgen::Error> for NetError {

@@ -286,12 +286,7 @@ impl HttpsClient {
         self.add_headers(&mut request);
         let reason = match tokio::time::timeout(deadline, self.inner.request(request.map(Either::Left))).await {
             Ok(Ok(response)) => return Ok(response),
-            Ok(Err(error)) if error.is_connect() => {
-                return Err(NetError::Connect {
-                    peer,
-                    reason: format_error_chain(&error),
-                });
-            }
+            Ok(Err(error)) if error.is_connect() => return Err(NetError::from_connect_error(peer, &error)),
             Ok(Err(error)) => format_error_chain(&error),
             Err(_) => format!("no response within {} ms", deadline.as_millis()),
         };

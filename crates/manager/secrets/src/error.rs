@@ -65,6 +65,9 @@ pub enum ProviderError {
     /// TLS could not be configured, the connection failed, or the request timed out.
     #[error(transparent)]
     Network(#[from] NetError),
+    /// Following the redirect would send the token without TLS, or with another protocol than HTTP.
+    #[error("{url} redirected the request to a URL that does not begin with https://")]
+    InsecureRedirect { url: String },
     /// The provider responded with a status other than 200.
     #[error("{url} responded with status {status}: {reason}")]
     HttpStatus {
@@ -85,10 +88,9 @@ impl ProviderError {
         match self {
             // Vault responds with 412, 472 and 473 while a replica or a standby cannot serve the request.
             Self::HttpStatus { status, .. } => matches!(status, 408 | 412 | 429 | 472 | 473 | 500..=599),
-            Self::Network(NetError::Connect { reason, .. }) => {
-                !reason.contains("invalid peer certificate") && !reason.contains("unsupported scheme")
-            }
-            Self::Network(NetError::NoResponse { .. } | NetError::ConnectionRejected { .. }) => true,
+            Self::Network(
+                NetError::Connect { .. } | NetError::NoResponse { .. } | NetError::ConnectionRejected { .. },
+            ) => true,
             _ => false,
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use conclave_net::{BufferedResponse, HttpsClient};
 use conclave_types::Credential;
-use http::{Method, Request, header};
+use http::{Method, Request, Uri, header};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -167,10 +167,23 @@ impl Vault {
 
     /// Creates the client for a request and its redirect.
     fn client(&self) -> Result<HttpsClient, ProviderError> {
-        // A redirect must not send the token without TLS if the configured URL has TLS.
-        let allow_http = self.url.starts_with("http://");
-        let client = HttpsClient::for_external_pem(self.certificate.as_ref().map(String::as_bytes), allow_http);
+        let certificate = self.certificate.as_ref().map(String::as_bytes);
+        let client = HttpsClient::for_external_pem(certificate, self.allows_http());
         client.map_err(ProviderError::InvalidCertificate)
+    }
+
+    fn allows_http(&self) -> bool {
+        self.url.starts_with("http://")
+    }
+
+    /// A redirect must not send the token without TLS if the configured URL has TLS.
+    fn check_redirect(&self, location: &str) -> Result<(), ProviderError> {
+        let target = location.parse::<Uri>().map_err(http::Error::from)?;
+        match target.scheme_str() {
+            Some("https") => Ok(()),
+            Some("http") if self.allows_http() => Ok(()),
+            _ => Err(ProviderError::InsecureRedirect { url: self.url.clone() }),
+        }
     }
 
     /// Sends a request, and follows the one redirect with which a standby server names the active one.
@@ -187,7 +200,10 @@ impl Vault {
         let response = send(&client, request(&format!("{}/{path}", self.url))).await?;
         let location = response.headers.get(header::LOCATION).and_then(|url| url.to_str().ok());
         match location {
-            Some(url) if response.status == 307 => send(&client, request(url)).await,
+            Some(url) if response.status == 307 => {
+                self.check_redirect(url)?;
+                send(&client, request(url)).await
+            }
             _ => Ok(response),
         }
     }
@@ -216,6 +232,10 @@ mod tests {
             namespace: None,
             certificate: Some(authority.certificate_pem().into()),
         };
+        vault.check_redirect("https://active.example/v1").unwrap();
+        let refusal = vault.check_redirect("http://active.example/v1").unwrap_err();
+        assert!(!refusal.is_temporary(), "{refusal}");
+
         let client = vault.client().unwrap();
         let redirected = Request::get(format!("http://{address}/{LOOKUP_PATH}"));
         let Err(error) = send(&client, redirected).await else {
