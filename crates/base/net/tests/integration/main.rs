@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod call_sites;
+mod connect_errors;
 mod early_rejection;
 mod handshake;
 mod manager_client;
