@@ -519,6 +519,14 @@ async fn a_change_that_cannot_succeed_leaves_the_child_as_it_was() {
     api.deploy("shop", &parent("id: child"), &files).await;
     api.upload("taken", &parent("id: shop"), &files).await;
     api.upload("renamed", &parent("id: other"), &files).await;
+    api.upload("illegal", &parent("id: my db"), &files).await;
+    let adopter = component(
+        "adopter",
+        "id: part, external_resource: true",
+        "id: child, external_resource: true",
+    );
+    api.deploy("adopting", &format!("node_templates:\n{adopter}"), &[])
+        .await;
     api.upload(
         "invalid",
         &parent("id: other"),
@@ -537,6 +545,17 @@ async fn a_change_that_cannot_succeed_leaves_the_child_as_it_was() {
         .await;
     api.assert_rejected(initiate, json!({"blueprint_id": "invalid"}), &["component database"])
         .await;
+    api.assert_rejected(initiate, json!({"blueprint_id": "illegal"}), &["illegal characters"])
+        .await;
+    api.assert_rejected(
+        initiate,
+        json!({"blueprint_id": "adopting"}),
+        &["child cannot be adopted"],
+    )
+    .await;
+    api.run_failing("adopting", "install", json!({}), "already a component of shop")
+        .await;
+    api.run("adopting", "uninstall", json!({})).await;
     fail_update(&api, json!({"blueprint_id": "renamed", "skip_reinstall": true})).await;
     fail_update(&api, json!({"blueprint_id": "failing"})).await;
     assert_eq!(input(&api, "child", "port").await, 80);

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::component_blueprints::{BlueprintFiles, ChildBlueprint};
+use crate::component_ids::{Adoptions, check_new_id};
 use crate::component_settings::{Evaluator, Settings, UNKNOWN};
 use crate::{Error, Result, Session};
 
@@ -62,6 +63,7 @@ struct TreeWalk<'s> {
     /// The options that the update passes on to the children.
     options: StartUpdate,
     found: TreePreview,
+    adoptions: Adoptions,
     /// The values of the secrets that were read, which must not appear in an error.
     secret_values: Vec<Text>,
     visited: usize,
@@ -105,11 +107,13 @@ impl Session {
                 ..StartUpdate::default()
             },
             found: TreePreview::default(),
+            adoptions: Adoptions::default(),
             secret_values: Vec::new(),
             visited: 0,
             budget: Arc::new(MemoryBudget::for_update()),
         };
-        match walk.visit(&root, preview).await {
+        let visited = walk.visit(&root, preview).await;
+        match visited.and_then(|()| walk.adoptions.check()) {
             Ok(()) => Ok(walk.found.without_duplicates()),
             Err(error) => Err(Error {
                 message: redact_secrets(&error.message, &walk.secret_values),
@@ -195,6 +199,11 @@ impl TreeWalk<'_> {
                 .instances_below(&reader, owner, &group.instance_ids, is_reinstall)
                 .await?;
         }
+        if condition.is_none() {
+            for node in &below {
+                self.adoptions.record_deletion(&node.deployment);
+            }
+        }
         let reason = format!("Its deployment is deleted with the component {}.", group.node_id);
         let below = below.into_iter().map(|node| AffectedInstances {
             action: InstanceAction::Remove,
@@ -267,6 +276,11 @@ impl TreeWalk<'_> {
         let session = self.session;
         let record = component.record.clone().unwrap_or_default();
         let has_child = settings.is_adopted || record.child_id().is_some();
+        let replaces_child = component.is_reinstalled || parent.is_reinstalled;
+        // A new component may compute its ID from an attribute that is not set yet.
+        if !has_child && (replaces_child || !component.depends_on_change) {
+            check_new_id(component, &settings.child_id)?;
+        }
         let exists = match session.read::<Deployment>(&settings.child_id).await {
             Ok(_) => true,
             Err(error) if error.code == ErrorCode::NotFound => false,
@@ -276,6 +290,9 @@ impl TreeWalk<'_> {
             self.check_child_id(component, settings, exists)?;
         }
         if settings.is_adopted && component.record.is_none() {
+            if parent.condition.is_none() {
+                self.adoptions.record_adoption(component, &settings.child_id);
+            }
             return Ok(());
         }
         let declared_id = settings.blueprint.id.as_deref().filter(|id| !id.is_empty());

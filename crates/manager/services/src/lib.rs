@@ -15,6 +15,7 @@ mod cluster;
 mod cluster_v4;
 mod component_blueprints;
 mod component_children;
+mod component_ids;
 mod component_preview;
 mod component_settings;
 mod default_schedules;

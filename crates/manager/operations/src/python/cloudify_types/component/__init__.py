@@ -24,6 +24,8 @@ def upload_blueprint(**inputs: Any) -> None:
 def create(**inputs: Any) -> None:
     component = Component(inputs)
     is_repeated = bool(component.created_id)
+    if component.is_adopted and not is_repeated:
+        component.require_no_other_parent()
     if component.is_adopted:
         component.provide_resources()
     component.reach(Goal.CREATED)

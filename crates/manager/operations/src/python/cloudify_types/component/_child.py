@@ -109,6 +109,17 @@ class Component:
         # A deployment that is younger than the dependency has only taken the ID of a deleted child.
         return any(deployment["created_at"] <= link["created_at"] for link in links)
 
+    def require_no_other_parent(self) -> None:
+        """Two parents would each keep the other from uninstalling the child."""
+        if self.manager.is_external():
+            return
+        for link in self.manager.local.inter_deployment_dependencies.list(target_deployment_id=self.id):
+            parent = link["source_deployment_id"]
+            if link["dependency_creator"].startswith("component.") and parent not in (None, ctx.deployment.id):
+                raise NonRecoverableError(
+                    f"deployment {self.id} is already a component of {parent}: use cloudify.nodes.SharedResource"
+                )
+
     def adopt(self) -> None:
         remember(ADOPTED_BY, ctx.execution_id)
         remember("deployment", {"id": self.id})
