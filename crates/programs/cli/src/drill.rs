@@ -22,8 +22,8 @@ pub(crate) struct DrillCommand {
     /// Steps of the form FAULT:NODE. FAULT is switchover, kill, kill-database, freeze, cut or loss. NODE is primary,
     /// standby, leader or a node name [default: every fault that the cluster supports, except loss].
     plan: Vec<Step>,
-    /// The configuration file of this machine's node [default: the cluster of `conclave local up` if there is one,
-    /// and otherwise the installed node].
+    /// The configuration file of this machine's node [default: `CONCLAVE_CONFIG`, or else the cluster of
+    /// `conclave local up`, or else the installed node].
     #[arg(long, conflicts_with = "dir")]
     config: Option<PathBuf>,
     /// The directory of a local cluster, as given to `conclave local up`.
@@ -157,32 +157,37 @@ impl DrillCommand {
         runner.faults.validate()
     }
 
-    /// Returns the configuration file of the node whose identity the drill uses, and whether it belongs to a local
-    /// cluster.
-    fn find_node(&self) -> Result<(PathBuf, bool)> {
+    /// Returns the configuration file of the node whose identity the drill uses, and its cluster if that is local.
+    fn find_node(&self) -> Result<(PathBuf, Option<LocalCluster>)> {
         if let Some(file) = &self.config {
-            return Ok((file.clone(), false));
+            return Ok((file.clone(), None));
         }
-        let installed =
-            std::env::var_os("CONCLAVE_CONFIG").map_or_else(|| conclave_config::DEFAULT_FILE.into(), PathBuf::from);
-        match LocalCluster::load(&self.dir.clone().unwrap_or_else(default_dir)) {
-            Ok(cluster) => Ok((cluster.layout().node(1).config_file(), true)),
-            Err(_) if self.dir.is_none() && installed.exists() => Ok((installed, false)),
-            Err(error) => Err(error.into()),
+        let selected = std::env::var_os("CONCLAVE_CONFIG").filter(|file| self.dir.is_none() && !file.is_empty());
+        let selected = selected.map(PathBuf::from);
+        let dir = match &selected {
+            // A local cluster has a directory for each node.
+            Some(file) => file.ancestors().nth(2).unwrap_or(Path::new("..")).to_owned(),
+            None => self.dir.clone().unwrap_or_else(default_dir),
+        };
+        let installed = Path::new(conclave_config::DEFAULT_FILE);
+        match (LocalCluster::load(&dir), selected) {
+            (Ok(cluster), _) => Ok((cluster.layout().node(1).config_file(), Some(cluster))),
+            (Err(_), Some(file)) => Ok((file, None)),
+            (Err(_), None) if self.dir.is_none() && installed.exists() => Ok((installed.to_owned(), None)),
+            (Err(error), None) => Err(error.into()),
         }
     }
 }
 
 /// Runs the drill. The exit code is 1 unless it passes.
 pub(crate) async fn run(command: DrillCommand) -> Result<ExitCode> {
-    let (config_file, is_local) = command.find_node()?;
+    let (config_file, local_cluster) = command.find_node()?;
     let config = conclave_config::load(&config_file)?;
     conclave_runtime::set_timeout_scale(config.timeout_scale);
     let mut runner = Runner::new(&config, crate::cluster::identity(&config)?)?;
     command.configure(&mut runner, &config_file)?;
-    if is_local {
+    if let Some(cluster) = &local_cluster {
         runner.refuses_from = Severity::Error;
-        let cluster = LocalCluster::load(&command.dir.clone().unwrap_or_else(default_dir))?;
         let mut waiting = std::pin::pin!(cluster.wait_healthy(1, Duration::from_secs(120)));
         if let Ok(result) = tokio::time::timeout(Duration::from_secs(2), &mut waiting).await {
             result?;
@@ -205,7 +210,7 @@ pub(crate) async fn run(command: DrillCommand) -> Result<ExitCode> {
         });
         return Ok(ExitCode::SUCCESS);
     }
-    if !is_local && !command.yes {
+    if local_cluster.is_none() && !command.yes {
         confirm(&plan, &preview, &config.node.name)?;
     }
     // An unwritable path must fail before any fault is injected.

@@ -14,7 +14,9 @@ const VERIFY_SIGNATURE: &str = "openssl verify -no_check_time -CAfile \"$0\" cer
 
 fn drill(test: &TestCluster, arguments: &str) -> Command {
     let mut command = test.cluster.command(1);
-    command.args(["drill", "--dir"]).arg(test.cluster.layout().dir());
+    // The variable selects the cluster, and a local one needs no confirmation.
+    command.env("CONCLAVE_CONFIG", test.cluster.layout().node(2).config_file());
+    command.arg("drill");
     command.args(arguments.split(' '));
     command
 }
