@@ -39,6 +39,20 @@ impl Inventory {
         Ok(Some(archived.last().unwrap_or(current)))
     }
 
+    /// Returns the earlier timelines that end with archived WAL that `timeline` lacks, as a restore leaves them.
+    pub(crate) fn abandoned_before(&self, timeline: u32) -> Vec<u32> {
+        let has_wal = |candidate| self.wal_end(candidate).is_some();
+        let ancestors = self.history(timeline).ancestors;
+        let is_followed = |candidate| candidate == timeline || ancestors.iter().any(|(id, _)| *id == candidate);
+        let is_continued = |earlier| {
+            self.continuations(earlier)
+                .any(|later| is_followed(later) || has_wal(later))
+        };
+        (1..timeline)
+            .filter(|earlier| has_wal(*earlier) && !is_continued(*earlier))
+            .collect()
+    }
+
     /// Returns the chain of later timelines that abandon none of the archived WAL of their parents.
     fn continuations(&self, timeline: u32) -> impl Iterator<Item = u32> {
         std::iter::successors(self.continuation(timeline), |timeline| self.continuation(*timeline))
@@ -113,6 +127,13 @@ mod tests {
                 "second {second}"
             );
         }
+    }
+
+    #[test]
+    fn a_restore_abandons_a_timeline_and_a_failover_does_not() {
+        assert!(inventory().abandoned_before(2).is_empty());
+        assert_eq!(inventory().abandoned_before(3), [2]);
+        assert_eq!(inventory().abandoned_before(4), [2, 3]);
     }
 
     #[test]

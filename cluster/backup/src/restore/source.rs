@@ -54,6 +54,11 @@ impl RestoreSource {
         &self.manifest.system_id
     }
 
+    /// Returns the earlier timelines whose last writes are not part of this restore.
+    pub fn abandoned_timelines(&self) -> Vec<u32> {
+        self.inventory.abandoned_before(self.plan.timeline)
+    }
+
     /// Returns what a later claim needs to know about this restore.
     pub fn origin(&self, restored: &RestoredDatabase) -> RestoreOrigin {
         let wal_until = match self.target {

@@ -161,6 +161,9 @@ async fn a_restore_to_a_time_before_a_later_timeline_can_itself_be_restored() {
         2
     );
     write(&test, 1, "c").await;
-    restore_in_place(&test, &[]).await;
+    let restored = restore_in_place(&test, &[]).await;
     assert_eq!(written(&test).await, ["a", "c"]);
+    assert_eq!(restored["abandoned_timelines"], json!([2]));
+    restore_in_place(&test, &["--timeline", "2"]).await;
+    assert_eq!(written(&test).await, ["a", "b"]);
 }

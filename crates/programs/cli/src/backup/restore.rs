@@ -340,6 +340,7 @@ async fn restore_with_database(command: RestoreCommand, config: NodeConfig) -> R
         "given_up": recovered.removed_nodes, "timeline": restored.timeline, "reached_lsn": restored.reached.to_string(),
         "last_commit": restored.last_commit, "backups_belong_to": other_owner, "held": true,
         "source_timeline": source.plan.timeline, "kept_database": kept_database,
+        "abandoned_timelines": source.abandoned_timelines(),
         "files": files.restored, "missing_files": missing,
         "files_end_at": files.ends_early_at.map(|end| end.to_string()),
         "undecryptable_values": prepared.lost_values, "skipped_keys": skipped_keys,
@@ -383,6 +384,13 @@ fn describe_hold(other_owner: Option<String>) -> String {
     }
 }
 
+fn describe_abandoned(timeline: u32) -> String {
+    format!(
+        "warning: timeline {timeline} was abandoned, for example by an earlier restore, and may have writes that this \
+         restore lacks. To restore those instead, repeat this command with --timeline {timeline}"
+    )
+}
+
 fn report(command: &RestoreCommand, source: &RestoreSource, prepared: &Prepared) -> Vec<String> {
     let restored = &prepared.database;
     let files = &prepared.files;
@@ -397,7 +405,11 @@ fn report(command: &RestoreCommand, source: &RestoreSource, prepared: &Prepared)
         "restored the database from backup {backup}, up to {reached} on timeline {timeline}; {last}"
     )];
     let plan = &source.plan;
-    if source.target == Target::Latest && command.timeline.is_none() && plan.timeline < plan.last_timeline {
+    let wants_latest = source.target == Target::Latest && command.timeline.is_none();
+    if wants_latest {
+        lines.extend(source.abandoned_timelines().into_iter().map(describe_abandoned));
+    }
+    if wants_latest && plan.timeline < plan.last_timeline {
         lines.push(format!(
             "warning: this is the end of timeline {}. Backup {backup} does not lead to the newer timeline {}",
             plan.timeline, plan.last_timeline

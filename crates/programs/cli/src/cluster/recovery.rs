@@ -126,15 +126,26 @@ pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool) -> Result<()> {
     let _dir = lock_stopped_data_dir(&config).await?;
     let peer_address = conclave_net::host_port(&config.node.address, config.ports.peer);
     let recovered = recover_single_node(&config.data_dir, &peer_address).await?;
-    let text = format!(
-        "{} is now a single-node cluster, as of Raft log entry {}\nremoved: {}. They must never start again with \
-         their old data: wipe them and join them again\nwrites that only they had acknowledged are lost\nstart \
-         this node with `conclave manager --config {}`",
-        config.node.name,
-        recovered.index,
-        format_names(&recovered.removed_nodes),
+    let mut lines = vec![format!(
+        "{} is now a single-node cluster, as of Raft log entry {}",
+        config.node.name, recovered.index
+    )];
+    if !recovered.removed_nodes.is_empty() {
+        lines.push(format!(
+            "removed: {}. They must never start again with their old data: wipe them and join them again",
+            recovered.removed_nodes.join(", ")
+        ));
+        lines.push(
+            "writes that only they had acknowledged are lost. If this node was behind, a backup target may have them: \
+             check `conclave backup list`, and run `conclave backup restore` before the first start"
+                .to_owned(),
+        );
+    }
+    lines.push(format!(
+        "start this node with `conclave manager --config {}`",
         node.config.display()
-    );
+    ));
+    let text = lines.join("\n");
     let value = json!({"node_id": recovered.node, "given_up": recovered.removed_nodes, "index": recovered.index});
     node.print_result(&value, &text);
     Ok(())
