@@ -1,6 +1,6 @@
 //! Rebuilds the files and Consul keys of a point in time from recorded changes. This module does no I/O.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use conclave_cluster_state::consul::{ConsulCommand, KvWrite};
@@ -86,9 +86,13 @@ impl Snapshot {
     pub fn commands(&self, current: &ClusterState) -> Vec<Command> {
         let live = current.files().live();
         let expected = Expected::Anything;
-        let removed = live.keys().filter(|path| !self.files.contains_key(path));
+        // A removal is recursive, and an archive of version 0.3 or 0.4 may lack a directory whose files it has.
+        let parents: BTreeSet<FilePath> = self.files.keys().flat_map(FilePath::ancestors).collect();
+        let is_wanted =
+            |path, entry: &Entry| self.files.contains_key(path) || entry.is_directory() && parents.contains(path);
+        let removed = live.iter().filter(|(path, live)| !is_wanted(*path, &live.entry));
         let mut steps: Vec<Step> = removed
-            .map(|root| Step::Remove {
+            .map(|(root, _)| Step::Remove {
                 root: root.clone(),
                 expected,
             })
@@ -182,6 +186,89 @@ mod tests {
                 steps: vec![step],
             })
         })
+    }
+
+    /// The maps of a state with this many entries have several levels, which successive states share.
+    const MANY: usize = 600;
+
+    /// Stores or deletes a file and a key.
+    fn with_entry(state: &ClusterState, number: usize, value: Option<&str>) -> ClusterState {
+        let name = format!("area/{number:04}");
+        let path = FilePath::new(&name).unwrap();
+        let expected = Expected::Anything;
+        let (step, operation) = match value {
+            None => (Step::Remove { root: path, expected }, KvOp::Delete { key: name.into() }),
+            Some(value) => {
+                let entry = Entry::Symlink {
+                    target: LinkTarget::new(value),
+                };
+                let write = KvWrite {
+                    key: name.into(),
+                    value: value.as_bytes().to_vec().into(),
+                    flags: 0,
+                };
+                (Step::Put { path, entry, expected }, KvOp::Set(write))
+            }
+        };
+        let mut next = state.clone();
+        let index = state.files().version() + 2;
+        run(
+            &mut next,
+            index,
+            Command::Files(FilesCommand::Change {
+                set: None,
+                steps: vec![step],
+            }),
+        );
+        run(&mut next, index + 1, Command::Consul(ConsulCommand::Kv(operation)));
+        next
+    }
+
+    #[test]
+    fn every_change_in_a_large_state_is_recorded() {
+        let mut state = ClusterState::default();
+        for number in 0..MANY {
+            state = with_entry(&state, number, Some("old"));
+        }
+        for number in 0..MANY {
+            for value in [Some("new"), None] {
+                let change = Change::between(&state, &with_entry(&state, number, value), at(0), at(0));
+                let expected = [(format!("area/{number:04}"), value.is_some())];
+                let files = change
+                    .files
+                    .iter()
+                    .map(|(path, entry)| (path.to_string(), entry.is_some()));
+                assert_eq!(Vec::from_iter(files), expected);
+                let keys = change
+                    .keys
+                    .iter()
+                    .map(|(key, write)| (key.to_string(), write.is_some()));
+                assert_eq!(Vec::from_iter(keys), expected);
+            }
+        }
+    }
+
+    #[test]
+    fn a_directory_that_the_archive_lacks_keeps_its_archived_files() {
+        let mut state = with_entry(&ClusterState::default(), 0, Some("kept"));
+        let mut snapshot = Snapshot::default();
+        let point = RestorePoint {
+            lsn: Lsn(0),
+            time: None,
+        };
+        snapshot.apply(
+            Change::between(&ClusterState::default(), &state, at(0), at(0)),
+            true,
+            point,
+        );
+        snapshot.remove_files(&[FilePath::new("area").unwrap()]);
+        state = with_entry(&state, 1, Some("later"));
+
+        for (index, command) in (100..).zip(snapshot.commands(&state)) {
+            run(&mut state, index, command);
+        }
+        let paths = state.files().live().keys().map(ToString::to_string);
+        assert_eq!(Vec::from_iter(paths), ["area", "area/0000"]);
     }
 
     proptest! {
