@@ -85,6 +85,7 @@ const BANNED_LIBRARIES: &[&str] = &["aws-lc-sys", "openssl-sys", "native-tls"];
 
 pub(crate) fn run() -> Result<()> {
     let metadata = MetadataCommand::new().no_deps().exec().context("run cargo metadata")?;
+    let root = metadata.workspace_root.as_std_path();
     let architecture_file = metadata.workspace_root.join(ARCHITECTURE_PAGE);
     let architecture =
         std::fs::read_to_string(&architecture_file).with_context(|| format!("read {architecture_file}"))?;
@@ -117,13 +118,13 @@ pub(crate) fn run() -> Result<()> {
             .manifest_path
             .parent()
             .context("the manifest path has no parent directory")?;
-        check_files(dir.as_std_path(), &mut violations)?;
+        check_files(root, dir.as_std_path(), &mut violations)?;
     }
     for dir in OTHER_SOURCE_DIRS {
-        check_files(metadata.workspace_root.join(dir).as_std_path(), &mut violations)?;
+        check_files(root, &root.join(dir), &mut violations)?;
     }
-    violations.extend(links::check(metadata.workspace_root.as_std_path())?);
-    violations.extend(guarantees::check(metadata.workspace_root.as_std_path())?);
+    violations.extend(links::check(root)?);
+    violations.extend(guarantees::check(root)?);
     violations.extend(shared_build::check()?);
     let locked = MetadataCommand::new()
         .exec()
@@ -208,11 +209,11 @@ fn check_line_widths(path: &Path, text: &str) -> Vec<String> {
     violations
 }
 
-fn check_files(dir: &Path, violations: &mut Vec<String>) -> Result<()> {
+fn check_files(root: &Path, dir: &Path, violations: &mut Vec<String>) -> Result<()> {
     for entry in std::fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))? {
         let path = entry?.path();
         if path.is_dir() {
-            check_files(&path, violations)?;
+            check_files(root, &path, violations)?;
             continue;
         }
         if path.extension().is_none_or(|extension| extension != "rs") {
@@ -227,7 +228,9 @@ fn check_files(dir: &Path, violations: &mut Vec<String>) -> Result<()> {
             ));
         }
         violations.extend(check_line_widths(&path, &text));
-        if path.components().any(|part| part.as_os_str() == "src") {
+        // The clone itself may be below a directory named `src`.
+        let in_workspace = path.strip_prefix(root)?;
+        if in_workspace.components().any(|part| part.as_os_str() == "src") {
             for line in crate::renames::forbidden(&path, &text) {
                 let place = path.display();
                 violations.push(format!(
