@@ -99,7 +99,8 @@ node_templates:
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended suite `full`"]
 async fn uploads_lists_of_plans_and_secret_schemas_have_memory_limits() {
-    let test = TestCluster::standalone().await;
+    // A manager in the test's process would validate the schema without the limits of a child process.
+    let test = TestCluster::minimal(1).await;
     let api = test.api(1);
     let with_property = json!({"properties": {"large": {"default": large_value()}}});
     let operation = json!({

@@ -22,14 +22,19 @@ fn wait_until_idle(cluster: &Cluster, description: &str) {
     });
 }
 
-/// Waits for a change that removes `path`. All nodes share this machine, so applying a change of the whole tree can
-/// outlast the proposal's timeout, which leaves its outcome unknown to the caller.
-fn wait_until_removed(cluster: &Cluster, path: &str, proposed: Result<u64, FileSyncError>) {
+/// All nodes share this machine, so applying a change of the whole tree can outlast the proposal's timeout, which
+/// leaves its outcome unknown to the caller.
+fn assert_not_rejected(path: &str, proposed: Result<u64, FileSyncError>) {
     match proposed {
         Ok(_) => {}
         Err(error @ FileSyncError::Consensus(ConsensusError::Unavailable(_))) => eprintln!("{path}: {error}"),
         Err(error) => panic!("failed to change {path}: {error}"),
     }
+}
+
+/// Waits for a change that removes `path`.
+fn wait_until_removed(cluster: &Cluster, path: &str, proposed: Result<u64, FileSyncError>) {
+    assert_not_rejected(path, proposed);
     wait_within(LONG_TIMEOUT, path, || cluster.nodes[0].files().entry(path).is_none());
     wait_until_idle(cluster, path);
 }
@@ -49,11 +54,12 @@ fn two_hundred_thousand_files_commit_as_one_change_and_reach_a_new_node() {
     }
     let started = Instant::now();
     let node = &cluster.nodes[1];
-    let version = node
-        .block_on(node.files().put_tree("blueprints/t/many", &source))
-        .unwrap();
+    let root = "blueprints/t/many";
+    assert_not_rejected(root, node.block_on(node.files().put_tree(root, &source)));
+    wait_within(LONG_TIMEOUT, root, || node.files().entry(root).is_some());
+    let version = node.files().entry(root).unwrap().version;
     eprintln!(
-        "a set of 200,000 files is acknowledged: {:.1} s",
+        "a set of 200,000 files is committed: {:.1} s",
         started.elapsed().as_secs_f64()
     );
     wait_until_idle(&cluster, "replication to all nodes");

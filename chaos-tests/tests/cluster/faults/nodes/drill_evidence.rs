@@ -121,6 +121,9 @@ async fn drill_restores_the_latest_backup() {
     config.insert("backup".into(), json!({"target": target.path()}));
     let test = TestCluster::one_with(config).await;
     test.conclave(1, &["backup", "create"]).unwrap();
+    let has_recovery_point = |status: &serde_json::Value| status["recovery_point"].is_string();
+    test.wait_for_status(1, "the first recovery point", has_recovery_point)
+        .await;
     let report = run(&test, "freeze:primary --duration 1 --max-pause 60 --restore");
     assert!(report.passed, "{report:?}");
     let restore = report.restore.unwrap();
