@@ -1,7 +1,9 @@
 //! Updates, heals and resumes of deployments with components and shared resources, which must destroy nothing by
 //! surprise (docs/applications/composition.md#updates).
 
-use conclave_chaos_tests::{Api, TestCluster, blueprint};
+use std::time::Duration;
+
+use conclave_chaos_tests::{Api, TestCluster, blueprint, wait_for};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
@@ -325,7 +327,7 @@ async fn a_random_history_ends_in_the_declared_tree() {
             }
             1 => {
                 let started = request_update(&api, "shop", json!({"inputs": {"port": port + 1}})).await;
-                tokio::time::sleep(std::time::Duration::from_millis(random.random_range(0..2000))).await;
+                tokio::time::sleep(Duration::from_millis(random.random_range(0..2000))).await;
                 let control = format!("POST /executions/{}", started["execution_id"].as_str().unwrap());
                 let cancelled = api.try_send(&control, json!({"action": "cancel"})).await;
                 let ended = api.finish(&started["execution_id"]).await;
@@ -463,6 +465,45 @@ node_templates:
     assert_eq!(all_data().await, before);
     api.run("shop", "uninstall", json!({})).await;
     assert_eq!(deployments(&api).await, ["database", "shared", "shop"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancelled_update_rolls_back_changed_and_added_children() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    api.upload("database", DATABASE, &[]).await;
+    let original = component("database", STORED_DATABASE, "id: child");
+    api.deploy("shop", &format!("node_templates:\n{original}"), &[]).await;
+    api.run("shop", "install", json!({})).await;
+    let before = data(&api, "child").await;
+    let changed = component("database", STORED_DATABASE, "id: child, inputs: {port: 81}");
+    let added = component("extra", STORED_DATABASE, "id: added");
+    let endless = FAILING_NODE
+        .replace("target: database", "target: extra")
+        .replace("exit 1", "sleep 600");
+    api.upload("new", &format!("node_templates:\n{changed}{added}{endless}"), &[])
+        .await;
+
+    let started = request_update(&api, "shop", json!({"blueprint_id": "new"})).await;
+    let has_reached_last_node = || async {
+        let instances = api.instances("shop", "broken").await;
+        (instances.first()?["state"] == "creating").then_some(())
+    };
+    wait_for(
+        "the update's last node",
+        Duration::from_secs(120),
+        has_reached_last_node,
+    )
+    .await;
+    assert_eq!(input(&api, "child", "port").await, 81);
+    let control = format!("POST /executions/{}", started["execution_id"].as_str().unwrap());
+    api.send(&control, json!({"action": "cancel"})).await;
+
+    let ended = api.finish(&started["execution_id"]).await;
+    assert_eq!(ended["status"], "cancelled");
+    assert_eq!(input(&api, "child", "port").await, 5432, "{ended}");
+    assert_eq!(data(&api, "child").await, before);
+    assert_eq!(deployments(&api).await, ["child", "shop"], "{ended}");
 }
 
 /// Discards what a component notes once its child's update exists, as a kill at that moment does.

@@ -397,6 +397,8 @@ pub(crate) async fn reject_if_depended_on(
     // A blueprint can name any deployment, so a dependency counts only if its creator can see the target.
     let creator = "(SELECT u.username FROM users u WHERE u.id = i.created_by)";
     let creator_sees_target = row_visible_condition("t", "i.tenant_name", creator);
+    // The rollback of a cancelled update must undo what the update was allowed to do.
+    let is_rolling_back = "e.status = 'cancelling' AND e.workflow_id = 'update'";
     let using = format!(
         "SELECT i.dependency_creator, CASE WHEN {is_visible} THEN s.id
             WHEN s.id IS NULL AND i.tenant_name = t.tenant_name THEN 'EXTERNAL:' || i.external_source::text END
@@ -406,7 +408,7 @@ pub(crate) async fn reject_if_depended_on(
         WHERE t.row_id = $1 AND i.source_row_id IS DISTINCT FROM t.row_id
             AND {creator_sees_target}
             AND NOT EXISTS (SELECT FROM executions e WHERE e.deployment_row_id = i.source_row_id
-                AND e.status IN ('started', 'pending', 'queued')
+                AND (e.status IN ('started', 'pending', 'queued') OR {is_rolling_back})
                 AND (e.workflow_id = ANY($2) OR (i.dependency_creator LIKE 'component.%' AND EXISTS (
                     SELECT FROM users u WHERE u.username = $5 AND u.id IN (e.created_by, t.created_by)))))
             AND NOT (s.row_id IS NULL AND i.dependency_creator LIKE 'component.%')
