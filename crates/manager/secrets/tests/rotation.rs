@@ -126,6 +126,35 @@ async fn read(secrets: &Secrets, store: &Store, key: &str) -> Option<String> {
     secrets.value(&stored(store, key).await?).await.unwrap()
 }
 
+/// Runs a rotation until it is about to replace the secret `key`, and then stops it as a crash would. Returns the number
+/// of secrets that it has not replaced.
+async fn interrupt_rotation_at(fixture: &Fixture, key: &str) -> u64 {
+    let client = fixture.server.connect().await;
+    client.batch_execute("BEGIN").await.unwrap();
+    let lock = "SELECT FROM secrets WHERE key = $1 FOR UPDATE";
+    assert_eq!(client.execute(lock, &[&key]).await.unwrap(), 1);
+    let blocked_session = async {
+        let blocked = "SELECT pid FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+        loop {
+            if let Some(row) = client.query_opt(blocked, &[]).await.unwrap() {
+                return row.get::<_, i32>(0);
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let leader = fixture.node(1);
+    let pid = tokio::select! {
+        result = leader.run_key_rotation() => panic!("the rotation did not wait for the locked secret: {result:?}"),
+        pid = blocked_session => pid,
+    };
+    // The waiting statement would otherwise commit when the lock is released.
+    let terminate = "SELECT pg_terminate_backend($1, 60000)";
+    client.execute(terminate, &[&pid]).await.unwrap();
+    client.batch_execute("ROLLBACK").await.unwrap();
+    let remaining = "SELECT FROM secrets WHERE key >= $1";
+    client.execute(remaining, &[&key]).await.unwrap()
+}
+
 #[tokio::test]
 async fn interrupted_key_rotation_resumes_without_data_loss() {
     let fixture = Fixture::new().await;
@@ -156,21 +185,19 @@ async fn interrupted_key_rotation_resumes_without_data_loss() {
     fixture.request_rotation();
     assert!(fixture.node(0).run_key_rotation().await.is_err());
     assert_eq!(fixture.keys(), before);
-    let leader = fixture.node(1);
-    let stopped = tokio::time::timeout(Duration::from_millis(60), leader.run_key_rotation()).await;
+    let remaining = interrupt_rotation_at(&fixture, "many-3").await;
+    assert!((1..450).contains(&remaining), "{remaining}");
+    assert_eq!(fixture.keys(), before + 1);
+    assert_eq!(read(&one, &fixture.store, "a").await.as_deref(), Some("value-1"));
     assert_eq!(
         read(&one, &fixture.store, "many-449").await.as_deref(),
         Some("of many 449")
     );
     // The next leader resumes with the same key, and a third leader has nothing left to do.
-    let next = fixture.node(usize::from(fixture.keys() == before));
+    let next = fixture.node(0);
     next.run_key_rotation().await.unwrap();
     assert_eq!(fixture.keys(), before + 1);
-    let reencrypted = next.rotation().reencrypted;
-    assert!(
-        reencrypted <= 452 && (stopped.is_ok() || reencrypted > 0),
-        "{reencrypted} {stopped:?}"
-    );
+    assert_eq!(next.rotation().reencrypted, remaining);
     let last = fixture.node(0);
     last.run_key_rotation().await.unwrap();
     assert_eq!((last.rotation().reencrypted, last.rotation().generation), (0, 2));

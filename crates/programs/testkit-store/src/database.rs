@@ -6,6 +6,7 @@ use conclave_runtime::Tasks;
 use conclave_store::{Store, StoreOptions};
 use conclave_testkit::{SharedFixture, TestPostgres};
 use tokio::sync::watch;
+use tokio_postgres::Client;
 use uuid::Uuid;
 
 const TEMPLATE: &str = "conclave_template";
@@ -55,6 +56,14 @@ impl TestDatabase {
         connection_string(self.port, &self.name)
     }
 
+    /// Opens a direct connection as the superuser.
+    ///
+    /// # Panics
+    /// When the server does not accept the connection.
+    pub async fn connect(&self) -> Client {
+        connect(self.port, &self.name).await
+    }
+
     /// Opens the store and creates the administrator, whose password hash is the string `hash`.
     ///
     /// # Panics
@@ -87,12 +96,17 @@ async fn create_template(port: u16) {
     execute(port, &disconnect).await;
 }
 
-async fn execute(port: u16, statement: &str) {
-    let address = connection_string(port, TestPostgres::DATABASE);
+async fn connect(port: u16, database: &str) -> Client {
+    let address = connection_string(port, database);
     let connected = tokio_postgres::connect(&address, tokio_postgres::NoTls).await;
     let (client, connection) = connected.expect("failed to connect to the test server");
     let tasks = Tasks::new("test database");
     tasks.spawn("connection", connection);
+    client
+}
+
+async fn execute(port: u16, statement: &str) {
+    let client = connect(port, TestPostgres::DATABASE).await;
     let executed = client.batch_execute(statement).await;
     executed.unwrap_or_else(|error| panic!("{statement}: {error:?}"));
 }
