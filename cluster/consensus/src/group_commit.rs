@@ -22,7 +22,7 @@ use crate::state_machine::Raft;
 /// Capacity of the proposal queue. Callers wait when it is full.
 const QUEUE_CAPACITY: usize = 1024;
 /// Size at which a batch is sent without waiting for the previous one. Waiting longer would save little, and the CPU
-/// would be idle while the disk works. `deploy/bench consensus put` measures this.
+/// would be idle while the disk works.
 const FULL_BATCH_SIZE: usize = 16;
 /// Maximum time that a smaller batch waits for the previous one. The previous batch may be stuck while Raft could
 /// respond to this one, for example with "not leader". This value affects only throughput.

@@ -98,8 +98,7 @@ async fn client_disconnect_cancels_blocking_query() {
     wait_for_watchers(&client, 0).await;
 }
 
-/// The queries are spread over three nodes, and the write goes to one of them. `deploy/bench consensus blocking`
-/// measures the wakeup latency.
+/// The queries are spread over three nodes, and the write goes to one of them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_queries_wake_on_one_write() {
     const COUNT: u64 = 999;
