@@ -110,7 +110,10 @@ impl Executor {
                     reference.name,
                     reference.describe_missing()
                 );
-                return Err(StartError::Parameters(redact_secrets(&message, &secrets)));
+                return Err(StartError::InvalidParameter {
+                    name: reference.name,
+                    message: redact_secrets(&message, &secrets),
+                });
             }
         }
         Ok(checked)
@@ -148,7 +151,10 @@ impl Executor {
                 })
             };
             let evaluated = evaluated.map_err(|error| match error {
-                DataError::Value(value_error) => StartError::Parameters(format!("Parameter {name}: {value_error}")),
+                DataError::Value(value_error) => StartError::InvalidParameter {
+                    name: name.clone(),
+                    message: format!("Parameter {name}: {value_error}"),
+                },
                 DataError::Store(error) => error.into(),
             })?;
             resolved.push((name, ResolvedParameter { raw: value, evaluated }));

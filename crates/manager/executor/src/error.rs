@@ -23,9 +23,12 @@ pub enum StartError {
         /// The rule as written in the blueprint.
         rule: String,
     },
-    /// Parameters are missing, unknown or of the wrong type.
+    /// Parameters are missing or unknown, or cannot be checked.
     #[error("{0}")]
     Parameters(String),
+    /// The value of a parameter is invalid. The message may also describe further errors.
+    #[error("{message}")]
+    InvalidParameter { name: String, message: String },
     /// Another execution of the deployment is active.
     #[error("{0}")]
     Running(String),

@@ -120,6 +120,7 @@ pub(crate) fn check(
     let types = DataTypes::new(data_types.as_map().unwrap_or(&PlanMap::new()));
     let mut stored = Map::new();
     let mut errors = Vec::new();
+    let mut first_invalid = None;
     let required = |schema: &Value| schema.get("required") != Some(&Value::Bool(false));
     let missing =
         |(name, schema): &(&String, &Value)| required(schema) && !resolved.iter().any(|(known, _)| known == *name);
@@ -144,6 +145,7 @@ pub(crate) fn check(
                 Ok(value) => value,
                 Err(reason) => {
                     errors.push(redact_secrets(&reason, &secrets));
+                    first_invalid.get_or_insert(name);
                     continue;
                 }
             },
@@ -156,15 +158,19 @@ pub(crate) fn check(
                 "Parameter {name} contains a secret, which this workflow would expose: secrets are only allowed \
                  inside the inputs of an operation"
             ));
+            first_invalid.get_or_insert(name);
         } else {
             stored.insert(name, raw);
         }
     }
     if errors.is_empty() {
-        Ok(stored)
-    } else {
-        Err(StartError::Parameters(errors.join("\n")))
+        return Ok(stored);
     }
+    let message = errors.join("\n");
+    Err(match first_invalid {
+        Some(name) => StartError::InvalidParameter { name, message },
+        None => StartError::Parameters(message),
+    })
 }
 
 /// Converts a value to its declared type and checks its constraints.

@@ -89,3 +89,14 @@ pub struct ErrorBody {
     #[serde(flatten)]
     pub details: JsonObject,
 }
+
+/// The name of the error detail that identifies a rejected value, such as `inputs.size` or `parameters.delta`.
+pub const REJECTED_FIELD: &str = "field";
+
+impl ErrorBody {
+    /// Returns the dotted path of the rejected value within the request's inputs or parameters.
+    pub fn rejected_value(&self) -> Option<&str> {
+        let field = self.details.get(REJECTED_FIELD)?.as_str()?;
+        field.split_once('.').map(|(_, path)| path)
+    }
+}

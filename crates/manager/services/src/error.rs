@@ -9,7 +9,7 @@ use conclave_auth::AuthError;
 use conclave_blueprint::{BlueprintError, ErrorClass};
 use conclave_executor::{DataError, RecordError, StartError, UpdateError};
 use conclave_filesync::{FileSyncError, ReceiveError};
-use conclave_model::{ErrorCode, InvalidInput, JsonObject};
+use conclave_model::{ErrorCode, InvalidInput, JsonObject, REJECTED_FIELD};
 use conclave_plugins::UploadError;
 use conclave_runtime::TaskFailed;
 use conclave_schedules::RuleError;
@@ -320,6 +320,10 @@ impl From<StartError> for Error {
             StartError::UnknownWorkflow { .. } => bad_request(ErrorCode::NonexistentWorkflow),
             StartError::Unavailable { .. } => bad_request(ErrorCode::UnavailableWorkflow),
             StartError::Parameters(_) => bad_request(ErrorCode::IllegalExecutionParameters),
+            StartError::InvalidParameter { name, .. } => {
+                let field = format!("parameters.{name}");
+                bad_request(ErrorCode::IllegalExecutionParameters).with_field(REJECTED_FIELD, field)
+            }
             StartError::Running(_) => bad_request(ErrorCode::ExistingRunningExecution),
             StartError::Illegal(_) => bad_request(ErrorCode::IllegalAction),
             StartError::NotResumable(text) => Self::conflict(text),
@@ -404,6 +408,11 @@ impl From<BlueprintError> for Error {
             | ErrorClass::Limit => ErrorCode::DeploymentCreation,
             _ => ErrorCode::FunctionsEvaluation,
         };
-        Self::new(code, fault.message)
+        let error = Self::new(code, fault.message);
+        if fault.path.starts_with("inputs.") {
+            error.with_field(REJECTED_FIELD, fault.path)
+        } else {
+            error
+        }
     }
 }

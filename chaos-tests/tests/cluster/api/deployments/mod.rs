@@ -3,6 +3,7 @@
 mod dependencies;
 mod imports;
 mod parameters;
+mod rejected_values;
 mod resource_inputs;
 mod secrets;
 

@@ -206,18 +206,18 @@ impl Form {
         is_valid.then_some(Value::Object(values))
     }
 
-    /// Attaches an API error to the field that it mentions. Returns whether it mentions one.
-    fn attach_error(&mut self, message: &str) -> bool {
-        let is_named = |field: &&mut Field| {
-            let quotes = [
-                format!("'{}'", field.name),
-                format!("`{}`", field.name),
-                format!("input {} ", field.name),
-            ];
-            quotes.iter().any(|name| message.contains(name))
+    /// Attaches an API error to the field whose value it rejects. Returns whether the form has that field.
+    fn attach_error(&mut self, error: &ApiError) -> bool {
+        let Some(path) = error.body.as_ref().and_then(|body| body.rejected_value()) else {
+            return false;
         };
-        let found = self.fields.iter_mut().find(is_named);
-        found.map(|field| field.error = Some(message.to_owned())).is_some()
+        let holds_value = |field: &&mut Field| {
+            let rest = path.strip_prefix(field.name.as_str());
+            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        };
+        let candidates = self.fields.iter_mut().filter(holds_value);
+        let found = candidates.max_by_key(|field| field.name.len());
+        found.map(|field| field.error = Some(error.message.clone())).is_some()
     }
 
     /// Prepares the form to be shown again after a failed submission. Returns the HTTP status, and the error message if
@@ -232,7 +232,7 @@ impl Form {
         }
         match api_error {
             None => (StatusCode::BAD_REQUEST, None),
-            Some(api_error) if self.attach_error(&api_error.message) => (api_error.status, None),
+            Some(api_error) if self.attach_error(&api_error) => (api_error.status, None),
             Some(api_error) => (api_error.status, Some(api_error.to_string())),
         }
     }
@@ -481,6 +481,27 @@ mod tests {
             html.contains("aria-invalid=\"true\"") && html.contains("value=\"61\""),
             "{html}"
         );
-        assert!(form.attach_error("there is no secret for input 'host'") && !form.attach_error("the database is away"));
+    }
+
+    #[test]
+    fn an_api_error_is_shown_at_the_rejected_field_whatever_its_message_mentions() {
+        let declared = json!({"port": {}, "port_range": {}, "limits": {}, "limits.cpu": {}});
+        let message = "Value {'port': 1} is invalid";
+        for (rejected, expected) in [
+            (json!("inputs.port_range"), Some("port_range")),
+            (json!("parameters.limits"), Some("limits")),
+            (json!("inputs.limits.port"), Some("limits")),
+            (json!("inputs.limits.cpu"), Some("limits.cpu")),
+            (json!("inputs.ports"), None),
+            (Value::Null, None),
+        ] {
+            let body = json!({"message": message, "error_code": "constraint_error", "field": rejected});
+            let mut error = ApiError::new(StatusCode::BAD_REQUEST, message);
+            error.body = serde_json::from_value(body).unwrap();
+            let mut form = input_form(&declared, &Value::Null);
+            assert_eq!(form.attach_error(&error), expected.is_some(), "{rejected}");
+            let marked = form.fields.iter().find(|field| field.error.is_some());
+            assert_eq!(marked.map(|field| field.name.as_str()), expected);
+        }
     }
 }
