@@ -126,8 +126,8 @@ async fn read(secrets: &Secrets, store: &Store, key: &str) -> Option<String> {
     secrets.value(&stored(store, key).await?).await.unwrap()
 }
 
-/// Runs a rotation until it is about to replace the secret `key`, and then stops it as a crash would. Returns the number
-/// of secrets that it has not replaced.
+/// Runs a rotation until it is about to replace the secret `key`, and then stops it as a crash would. Returns the
+/// number of secrets that it has not replaced.
 async fn interrupt_rotation_at(fixture: &Fixture, key: &str) -> u64 {
     let client = fixture.server.connect().await;
     client.batch_execute("BEGIN").await.unwrap();
