@@ -3,6 +3,7 @@
 //!
 //! Prints one JSON object on standard output.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -54,13 +55,26 @@ async fn measure(spec: &ClusterSpec, arguments: &Arguments) -> Result<Value> {
     Ok(json!({"polling": polling, "overload": overload}))
 }
 
-/// Creates a deployment, and returns the response's status code or 0.
-async fn create_deployment(client: &RestClient) -> u16 {
+#[derive(PartialEq)]
+enum Outcome {
+    Created,
+    /// The node has responded with 503.
+    Shed,
+    /// Any other response, or the reason why there was none.
+    Failed(String),
+}
+
+async fn create_deployment(client: &RestClient) -> Outcome {
     let path = format!("/api/v3.1/deployments/d{:x}", rand::random::<u64>());
     let response = client
         .call_raw("PUT", &path, Bytes::from(r#"{"blueprint_id": "app"}"#), TIMEOUT)
         .await;
-    response.map_or(0, |response| response.status)
+    match response.map(|response| (response.status, response.body)) {
+        Ok((201, _)) => Outcome::Created,
+        Ok((503, _)) => Outcome::Shed,
+        Ok((status, body)) => Outcome::Failed(format!("{status}: {}", String::from_utf8_lossy(&body))),
+        Err(error) => Outcome::Failed(error.to_string()),
+    }
 }
 
 /// Returns the successful requests per second of clients that each wait for their response.
@@ -69,7 +83,7 @@ async fn closed_loop(client: &RestClient, clients: usize, duration: Duration) ->
     let run = || async {
         let mut served = 0_u32;
         while started.elapsed() < duration {
-            served += u32::from(create_deployment(client).await == 201);
+            served += u32::from(create_deployment(client).await == Outcome::Created);
         }
         served
     };
@@ -93,13 +107,13 @@ async fn measure_overload(client: &RestClient, duration: Duration) -> Result<Val
 
     let started = Instant::now();
     let mut in_flight = FuturesUnordered::new();
-    let mut codes: Vec<u16> = Vec::new();
+    let mut outcomes = Vec::new();
     let mut due = 0_u32;
     let mut not_sent = 0_u32;
     let mut ticks = tokio::time::interval(Duration::from_millis(5));
     while started.elapsed() < duration {
         tokio::select! {
-            Some(code) = in_flight.next() => codes.push(code),
+            Some(outcome) = in_flight.next() => outcomes.push(outcome),
             _ = ticks.tick() => {}
         }
         while f64::from(due) < started.elapsed().as_secs_f64() * peak * OVERLOAD_FACTOR {
@@ -110,8 +124,14 @@ async fn measure_overload(client: &RestClient, duration: Duration) -> Result<Val
             }
         }
     }
-    let rate =
-        |wanted: fn(u16) -> bool| codes.iter().filter(|code| wanted(**code)).count() as f64 / duration.as_secs_f64();
+    let count = |wanted: Outcome| outcomes.iter().filter(|outcome| **outcome == wanted).count();
+    let rate = |count: usize| count as f64 / duration.as_secs_f64();
+    let mut failures: BTreeMap<&str, usize> = BTreeMap::new();
+    for outcome in &outcomes {
+        if let Outcome::Failed(reason) = outcome {
+            *failures.entry(reason).or_default() += 1;
+        }
+    }
     let status = client.get_status(STATUS).await?;
     let causes: Vec<Value> = status["causes"]
         .as_array()
@@ -119,13 +139,14 @@ async fn measure_overload(client: &RestClient, duration: Duration) -> Result<Val
         .flatten()
         .map(|cause| cause["code"].clone())
         .collect();
-    let served = rate(|code| code == 201);
+    let served = rate(count(Outcome::Created));
     Ok(json!({
         "peak_per_second": peak,
         "sent_per_second": f64::from(due - not_sent) / duration.as_secs_f64(),
         "served_per_second": served,
-        "shed_per_second": rate(|code| code == 503),
-        "failed_per_second": rate(|code| code != 201 && code != 503),
+        "shed_per_second": rate(count(Outcome::Shed)),
+        "failed_per_second": rate(failures.values().sum()),
+        "failures": failures,
         "share_of_peak": served / peak,
         "has_failed_over": roles(status) != roles_before,
         "causes": causes,
