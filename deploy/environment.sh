@@ -178,12 +178,16 @@ need_python() {
     printf '%s' "$*" > "$dir/complete"
 }
 
-# Cloudify's library imports cgi, which Python 3.13 has removed.
-legacy_cgi="legacy-cgi; python_version >= '3.13'"
+# Like need_python, for the packages that a file lists: need_listed_packages NAME FILE
+need_listed_packages() {
+    local packages
+    mapfile -t packages < <(grep -v '^#' "$repository/$2")
+    need_python "$1" "${packages[@]}"
+}
 
-# The unmodified command line and Python client of Cloudify. Its command line needs an older click, and setuptools.
+# The unmodified command line and Python client of Cloudify, with the packages that users get.
 need_cfy() {
-    need_python cloudify-7.0.5 cloudify==7.0.5 cloudify-common==7.0.5 'click<8.2' 'setuptools<81' "$legacy_cgi"
+    need_listed_packages cloudify-7.0.5 deploy/distribution/cfy-packages.txt
 }
 
 # What operations in Python run in, for nodes on this machine. Root's lies outside of its home, which their account may not enter; so must
@@ -191,7 +195,7 @@ need_cfy() {
 need_operations_python() {
     local root="$cache" python=python3
     [ "$(id -u)" -ne 0 ] || { root=/var/cache/conclave && python=/usr/bin/python3; }
-    cache="$root" python="$python" need_python operations-7.0.5 'cloudify-common[dispatcher]==7.0.5' 'setuptools<81' virtualenv "$legacy_cgi"
+    cache="$root" python="$python" need_listed_packages operations-7.0.5 crates/manager/plugins/src/base-packages.txt
 }
 
 # Prints a Python 2.7, which Debian no longer has; nothing where there is none.

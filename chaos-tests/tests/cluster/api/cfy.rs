@@ -21,6 +21,26 @@ async fn cfy_works_against_every_node() {
     });
 }
 
+/// The AWS plugin declares its properties in this way.
+#[tokio::test(flavor = "multi_thread")]
+async fn cfy_validates_a_blueprint_with_several_merge_keys() {
+    const BLUEPRINT: &str = "
+tosca_definitions_version: cloudify_dsl_1_3
+node_types:
+  server:
+    properties:
+      <<: {region: {type: string}}
+      <<: {size: {type: string}}
+node_templates:
+  web: {type: server, properties: {region: north, size: small}}
+";
+    let test = TestCluster::standalone().await;
+    let path = test.dir().join("blueprint.yaml");
+    std::fs::write(&path, BLUEPRINT).unwrap();
+    let validate = ["blueprints", "validate", path.to_str().unwrap()];
+    Cfy::admin(&test, "user", 1).assert_output(&validate, &["validated successfully"]);
+}
+
 /// Runs through the lifecycle of a deployment with `cfy`.
 fn check_deployment_lifecycle(cfy: &Cfy, example: &str, id: &str, work_dir: &str) {
     cfy.assert_output(&["blueprints", "upload", example, "-b", id], &["Blueprint uploaded"]);

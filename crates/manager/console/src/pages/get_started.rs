@@ -18,6 +18,14 @@ use crate::visitor::Visitor;
 
 /// ID of the example blueprint and its deployment.
 const EXAMPLE_ID: &str = "conclave-example";
+/// The pip requirements of the `cfy` that the package includes.
+const CFY_PACKAGES: &str = include_str!("../../../../../deploy/distribution/cfy-packages.txt");
+
+fn cfy_install_command() -> String {
+    let requirements = CFY_PACKAGES.lines().filter(|line| !line.starts_with('#'));
+    let quoted: Vec<_> = requirements.map(|requirement| format!("'{requirement}'")).collect();
+    format!("pip install {}", quoted.join(" "))
+}
 
 pub(super) async fn page(visitor: &Visitor) -> Result<Page, ApiError> {
     let permissions = visitor.permissions().await?;
@@ -53,7 +61,7 @@ pub(super) async fn page(visitor: &Visitor) -> Result<Page, ApiError> {
                 h2 { "Use the CLI" }
                 p { "Every node has " code { "cfy" } ". On another machine, install it with pip:" }
                 div.cmd.area {
-                    code { "pip install cloudify==7.0.5 cloudify-common==7.0.5 'click<8.2' 'setuptools<81' legacy-cgi" }
+                    code { (cfy_install_command()) }
                     (copy_button())
                 }
                 p.row { a.button href=(visitor.page_url("/cli")) { "Connect the CLI" } }

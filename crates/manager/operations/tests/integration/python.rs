@@ -41,6 +41,10 @@ def raises(kind, **_):
         return ctx.operation.retry('not yet', retry_after='7')
     raise {'value': ValueError, 'recoverable': RecoverableError, 'final': NonRecoverableError}[kind]('because')
 
+def reads_yaml(text, **_):
+    import yaml
+    return yaml.safe_load(text)
+
 def unserializable(**_):
     return object()
 
@@ -274,6 +278,13 @@ impl Fixture {
         let path = home(self.root.path(), "d1").join("operations.log");
         tokio::fs::read_to_string(path).await.unwrap()
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plugins_read_every_merge_key_of_a_yaml_mapping() {
+    let inputs = json!({"text": "<<: {first: 1}\n<<: {second: 2}\n"});
+    let outcome = Fixture::new().run("plugin.reads_yaml", inputs).await;
+    assert_eq!(outcome, Outcome::Succeeded(json!({"first": 1, "second": 2})));
 }
 
 #[tokio::test(flavor = "multi_thread")]

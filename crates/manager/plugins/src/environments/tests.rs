@@ -393,7 +393,8 @@ fn node_with_included_wheels() -> (Node, Arc<MockPackageSource>) {
         (format!("{library}/RECORD"), ""),
     ];
     let library = ("cloudify_common-7.0.5-py3-none-any.whl".to_owned(), zipped(&files));
-    let others = ["setuptools", "virtualenv", "legacy_cgi", "async_timeout"].map(|name| wheel(name, "", &[]));
+    let names = ["setuptools", "virtualenv", "legacy_cgi", "async_timeout", "pyyaml"];
+    let others = names.map(|name| wheel(name, "", &[]));
     for (name, content) in others.into_iter().chain([library]) {
         std::fs::write(wheels.join(name), content).unwrap();
     }
