@@ -51,7 +51,7 @@ pub use external::{ExternalDatabase, ExternalError, ExternalOptions, ExternalSes
 pub use local::LocalServer;
 pub use logins::{DEFAULT_LOGIN_CONNECTIONS, Login, Logins};
 pub use lost_writes::LostWrites;
-pub use network::warm_session_options;
+pub use network::{PrimaryCheck, warm_session_options};
 pub use offline::{StoppedDatabase, Upgraded};
 pub use segment_size::{InvalidSegmentSize, SegmentSize};
 
@@ -149,6 +149,7 @@ pub struct Database {
     local: LocalServer,
     clients: Clients,
     manager: Arc<ManagerRole>,
+    primary_check: PrimaryCheck,
 }
 
 impl Database {
@@ -201,7 +202,7 @@ impl Database {
             primary_wait_timeout: options.primary_wait_timeout,
             clients: clients.clone(),
         };
-        network.start(options.proxy, options.relay, tasks)?;
+        let primary_check = network.start(options.proxy, options.relay, tasks)?;
         CoordinatorTask::start(driver.clients(), tasks);
         tasks.spawn(
             "replication configuration check",
@@ -215,6 +216,7 @@ impl Database {
                 local,
                 clients,
                 manager,
+                primary_check,
             },
             router,
         ))
@@ -237,6 +239,11 @@ impl Database {
     /// Fails if the primary is unreachable from this node or rejects the statements.
     pub async fn set_up_manager_role(&self) -> Result<(), DatabaseError> {
         self.manager.set_up(self.serving_epoch().is_some()).await
+    }
+
+    /// Returns the check that detects reads from a deposed primary.
+    pub fn primary_check(&self) -> PrimaryCheck {
+        self.primary_check.clone()
     }
 
     /// Returns the connection details of this node's server.

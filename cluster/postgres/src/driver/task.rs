@@ -21,6 +21,7 @@ use super::session::{ServerState, Session};
 use super::settings_sync::SettingsSync;
 use super::stream_check::ServerSample;
 use super::{Shared, repair};
+use crate::network::MIN_PROMOTION_TIME;
 use crate::{DatabaseError, FAST_FAILOVER_VERSION, SegmentSize};
 
 /// Polling interval once the server has reached its goal. Urgent events wake the task earlier.
@@ -517,7 +518,8 @@ impl DriverTask {
             .session
             .as_ref()
             .ok_or(DatabaseError::Timeout("connecting to the candidate"))?;
-        if !session.promote().await? {
+        let (is_promoted, ()) = tokio::join!(session.promote(), tokio::time::sleep(MIN_PROMOTION_TIME));
+        if !is_promoted? {
             return Err(DatabaseError::Timeout("the promotion"));
         }
         self.driver_state.last_promotion = timelines.switch_point(timeline).map(|at| (timeline, at));

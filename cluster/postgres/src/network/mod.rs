@@ -13,6 +13,7 @@
 mod channel_binding;
 mod forwarding;
 mod origin;
+mod primary_check;
 mod protocol;
 mod startup;
 mod warm_session;
@@ -38,6 +39,8 @@ use forwarding::forward_bidirectional;
 pub(crate) use forwarding::{
     Clients, ProtocolState, SHUTTING_DOWN_MESSAGE, forward_client, reject_client, send_termination_error,
 };
+pub(crate) use primary_check::MIN_PROMOTION_TIME;
+pub use primary_check::PrimaryCheck;
 pub(crate) use startup::Acceptor;
 pub use warm_session::warm_session_options;
 
@@ -132,7 +135,12 @@ struct ListenerContext {
 
 impl Network {
     /// Starts all listeners. The caller has already bound the TCP ports.
-    pub(crate) fn start(self, proxy: TcpListener, relay: TcpListener, tasks: &Tasks) -> Result<(), DatabaseError> {
+    pub(crate) fn start(
+        self,
+        proxy: TcpListener,
+        relay: TcpListener,
+        tasks: &Tasks,
+    ) -> Result<PrimaryCheck, DatabaseError> {
         let context = ListenerContext {
             consensus: self.consensus,
             driver: self.driver,
@@ -145,9 +153,21 @@ impl Network {
         start_relay(&context, relay, self.tls, tasks);
         start_upstream(&context, &self.layout.upstream_socket(), true, tasks)?;
         start_upstream(&context, &self.layout.copy_socket(), false, tasks)?;
-        start_proxy(context, proxy, tasks);
-        Ok(())
+        let consensus = context.consensus.clone();
+        let routes = start_proxy(context, proxy, tasks);
+        Ok(start_primary_check(consensus, routes, tasks))
     }
+}
+
+fn start_primary_check(consensus: Consensus, routes: watch::Receiver<Route>, tasks: &Tasks) -> PrimaryCheck {
+    let check = PrimaryCheck::new(routes);
+    let server = check.clone();
+    let shutdown = tasks.shutdown();
+    tasks.spawn_event_loop("primary check", async move {
+        let serving = server.serve(|| primary_check::read_current_primary(&consensus));
+        shutdown.run_until(serving).await;
+    });
+    check
 }
 
 fn start_relay(context: &ListenerContext, listener: TcpListener, tls: ServerTls, tasks: &Tasks) {
@@ -347,8 +367,10 @@ async fn retry_connect_upstream(context: &ListenerContext, gates: &mut watch::Re
     }
 }
 
-fn start_proxy(context: ListenerContext, listener: TcpListener, tasks: &Tasks) {
+/// Returns the channel of the proxy's route.
+fn start_proxy(context: ListenerContext, listener: TcpListener, tasks: &Tasks) -> watch::Receiver<Route> {
     let (route, routes) = watch::channel(Route::default());
+    let published_routes = routes.clone();
     let consensus = context.consensus.clone();
     let shutdown = tasks.shutdown();
     let routing = update_route(consensus, context.driver.clone(), route, shutdown.clone());
@@ -365,6 +387,7 @@ fn start_proxy(context: ListenerContext, listener: TcpListener, tasks: &Tasks) {
             });
         }
     });
+    published_routes
 }
 
 /// Tracks how long this node has been without contact with the majority.
@@ -395,8 +418,8 @@ impl QuorumContact {
 /// Keeps the route pointed at the configured primary, for as long as this node can trust its copy of the configuration:
 /// while it has quorum contact, and for a lease period after that.
 ///
-/// A Raft election is shorter than the lease, so it disconnects no clients. A lease that is too long can only cause
-/// stale reads, because writes to a deposed primary are never acknowledged.
+/// A Raft election is shorter than the lease, so it disconnects no clients. The lease is not needed for safety: a
+/// deposed primary acknowledges no write, and [`PrimaryCheck`] detects its stale reads.
 async fn update_route(consensus: Consensus, driver: Driver, route: watch::Sender<Route>, shutdown: Shutdown) {
     let mut state = consensus.state();
     let mut leadership = consensus.leadership();

@@ -27,6 +27,7 @@ use crate::input::{Incoming, Input, query_pairs};
 use crate::openapi::OperationDescription;
 use crate::reply::Reply;
 use crate::retry::retry_rolled_back;
+use crate::stale_reads::{PrimaryCheck, withhold_stale};
 use crate::state::RestState;
 use crate::{idempotency, install_links};
 
@@ -97,6 +98,7 @@ pub struct Route {
     pub is_atomic: bool,
     pub accepts_idempotency_key: bool,
     pub audit: Audit,
+    pub primary_check: PrimaryCheck,
     pub(crate) description: &'static str,
     /// The status of a successful response that has a body.
     pub(crate) status: StatusCode,
@@ -140,6 +142,11 @@ impl Route {
                 Audit::Exempt
             } else {
                 Audit::Undeclared
+            },
+            primary_check: match access {
+                Access::Open => PrimaryCheck::Never,
+                _ if method.is_safe() => PrimaryCheck::AllResponses,
+                _ => PrimaryCheck::Rejections,
             },
             method,
             path,
@@ -234,6 +241,22 @@ impl Route {
         }
     }
 
+    /// Declares that the route only reads, although its method could write.
+    pub(crate) fn read_only(self) -> Self {
+        Self {
+            primary_check: PrimaryCheck::AllResponses,
+            ..self.without_transaction().unaudited()
+        }
+    }
+
+    /// Declares that the route reports health, so it responds without confirming the primary.
+    pub(crate) fn reports_health(self) -> Self {
+        Self {
+            primary_check: PrimaryCheck::Never,
+            ..self
+        }
+    }
+
     /// Responds with 503 after a failover instead of running the handler again, because it has external effects.
     pub(crate) fn without_retry(self) -> Self {
         Self {
@@ -295,7 +318,15 @@ pub(crate) fn into_router(routes: &'static [Route]) -> Router<RestState> {
 }
 
 /// The common entry point for all requests.
-async fn serve(
+async fn serve(route: &'static Route, state: RestState, path: RawPathParams, request: Request) -> Response {
+    let respond = async {
+        let result = authenticate_and_serve(route, Arc::clone(&state), path, request).await;
+        result.into_response()
+    };
+    withhold_stale(state.cluster.as_ref(), route.primary_check, Box::pin(respond)).await
+}
+
+async fn authenticate_and_serve(
     route: &'static Route,
     state: RestState,
     path: RawPathParams,

@@ -8,6 +8,7 @@ use conclave_model::{
     StatusOptions, Version,
 };
 use conclave_types::Credential;
+use futures::future::BoxFuture;
 
 use crate::{Error, Result, Session};
 
@@ -97,6 +98,9 @@ pub trait ClusterView: Send + Sync {
     fn external_database_host(&self) -> Option<String> {
         None
     }
+    /// Starts a check of the primary. The future returns whether the queries that follow this call have seen every
+    /// write that was acknowledged before it.
+    fn check_primary(&self) -> BoxFuture<'static, bool>;
     /// Returns the database backups, newest first.
     async fn backups(&self) -> Result<Vec<Backup>, ClusterError>;
     /// Creates an invitation that lets one node join.

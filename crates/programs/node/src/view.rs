@@ -10,12 +10,14 @@ use conclave_consensus::{AdminClient, Consensus, ConsensusError, DataLoss, NodeC
 use conclave_messaging::BrokerAddress;
 use conclave_model::{Backup, ClusterLogLine, NodeChecks, RestartStatus, RollingRestart};
 use conclave_net::CaBundle;
+use conclave_postgres::PrimaryCheck;
 use conclave_runtime::{Live, Tasks};
 use conclave_services::{BrokerView, ClusterError, ClusterView, Invitation, NodeView};
 use conclave_status::rolling_restart::{self, RestartOptions};
 use conclave_status::{Component, NodeStatus};
 use conclave_status_api::{ClusterEventFeed, StatusCollector, start_restart, stored_restart};
-
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 /// Lifetime of a join token. It is the same as for tokens created on the command line.
@@ -32,6 +34,8 @@ pub(crate) struct RaftView {
     pub(crate) events: ClusterEventFeed,
     pub(crate) backup_target: Live<Option<CheckedTarget>>,
     pub(crate) external_database_host: Option<String>,
+    /// An external database has no check, because its provider routes to the primary.
+    pub(crate) primary_check: Option<PrimaryCheck>,
     pub(crate) authorities: CaBundle,
     /// Task group for work that must continue after the requesting client has disconnected.
     pub(crate) tasks: Tasks,
@@ -115,6 +119,13 @@ impl ClusterView for RaftView {
 
     fn external_database_host(&self) -> Option<String> {
         self.external_database_host.clone()
+    }
+
+    fn check_primary(&self) -> BoxFuture<'static, bool> {
+        match &self.primary_check {
+            Some(check) => check.begin().boxed(),
+            None => std::future::ready(true).boxed(),
+        }
     }
 
     async fn backups(&self) -> Result<Vec<Backup>, ClusterError> {

@@ -8,4 +8,5 @@ mod failover;
 mod identity;
 mod list_cache;
 mod proxy;
+mod stale_reads;
 mod wal_retention;

@@ -11,6 +11,8 @@ use conclave_chaos_tests::suspended_processes::FrozenProcesses;
 use conclave_chaos_tests::{TestCluster, database_only, poll_until, python_program};
 use tokio_postgres::error::SqlState;
 
+use super::stale_reads::check_isolated_primary_shows_no_rows;
+
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for an election on a busy machine.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -296,6 +298,8 @@ fn clients_work_through_the_proxy_and_failover_only_pauses_them() {
         check_remote_logins_require_tls(&test, &access);
         check_cancelled_commit_is_not_acknowledged(&test, &access).await;
         check_failover_only_pauses_clients(&test, &hosts, &access).await;
+        wait_all_healthy(&test).await;
+        check_isolated_primary_shows_no_rows(&test, &hosts, primary(&access).await).await;
         wait_all_healthy(&test).await;
         check_client_wait_times_out(&test, &access).await;
         wait_all_healthy(&test).await;

@@ -23,7 +23,8 @@ pub(super) fn routes() -> Vec<Route> {
         /// Reports whether this node can serve requests. With `status_contract: active-only`, all nodes except the
         /// leader respond with 400.
         GET "/status", Access::Handler(StatusGet, "a node that does not lead may say so first") =>
-            status(options: Query, request: Raw).or_status(&[503]).errors(&[ErrorCode::NotClusterMaster]);
+            status(options: Query, request: Raw).or_status(&[503]).errors(&[ErrorCode::NotClusterMaster])
+                .reports_health();
         /// Responds with `"OK"` if this node can use the database, for load balancers.
         GET "/ok", Access::Open => ok().or_status(&[500]);
         /// Reports that TLS is enabled.
@@ -42,7 +43,7 @@ pub(super) fn routes() -> Vec<Route> {
         POST "/db-nodes", ClusterNodeConfigUpdate =>
             Session::database_nodes_refresh(request: Body).errors(&[ErrorCode::UnknownAction]).audited("action");
         /// Returns the health of all nodes. With `summary`, a failed cluster responds with 500.
-        GET "/cluster-status", ClusterStatusGet => cluster_status(options: Query).or_status(&[500]);
+        GET "/cluster-status", ClusterStatusGet => cluster_status(options: Query).or_status(&[500]).reports_health();
         /// Lists the failovers and switchovers of the database.
         GET "/cluster/switches", ClusterStatusGet => list<Switch>(selection: Raw);
         /// Stores a probe write of `conclave drill`, which deletes all probes when it ends. Probes are not audited.

@@ -76,7 +76,7 @@ pub(super) fn routes() -> Vec<Route> {
         /// Evaluates intrinsic functions in the context of a deployment.
         POST "/evaluate/functions", FunctionsEvaluate =>
             Session::functions_evaluate(request: SecretBody).errors(&[ErrorCode::FunctionsEvaluation])
-                .without_transaction().unaudited();
+                .read_only();
         /// Lists deployment groups.
         GET "/deployment-groups", DeploymentGroupList => list<DeploymentGroup>(selection: Raw);
         /// Returns a deployment group.

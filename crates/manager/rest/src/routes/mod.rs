@@ -60,7 +60,7 @@ pub(crate) fn api() -> Vec<Route> {
 }
 
 fn read_only(routes: Vec<Route>) -> Vec<Route> {
-    without_transaction(routes).into_iter().map(Route::unaudited).collect()
+    routes.into_iter().map(Route::read_only).collect()
 }
 
 fn without_transaction(routes: Vec<Route>) -> Vec<Route> {

@@ -99,6 +99,10 @@ impl ClusterView for SingleNode {
         Err(no_cluster())
     }
 
+    fn check_primary(&self) -> futures::future::BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(true))
+    }
+
     async fn backups(&self) -> Result<Vec<Backup>, ClusterError> {
         Err(no_cluster())
     }

@@ -87,6 +87,10 @@ fn cluster_view(startup: &Startup<'_>, components: &Components, health: &Health,
             .external_database
             .as_ref()
             .map(|external| external.host.clone()),
+        primary_check: control_plane
+            .database
+            .managed()
+            .map(conclave_postgres::Database::primary_check),
         authorities: startup.identity.ca_bundle.clone(),
         tasks: startup.tasks.services.clone(),
         is_embedded,
