@@ -38,6 +38,9 @@ pub enum DatabaseError {
     /// The server is running, but rejects connections because it is starting up or shutting down.
     #[error("postgres does not accept connections: {0}")]
     NotAcceptingConnections(String),
+    /// The server also fails to start without data, so its settings or the machine are the cause.
+    #[error("postgres cannot start even without data; check the parameters in `conclave cluster settings list`: {0}")]
+    CannotStart(Box<Self>),
     /// An operation timed out.
     #[error("{0} timed out")]
     Timeout(&'static str),

@@ -24,6 +24,7 @@ mod repair_steps;
 pub(crate) mod server_settings;
 pub(crate) mod session;
 mod settings_sync;
+mod start_check;
 mod stream_check;
 mod task;
 mod timelines;

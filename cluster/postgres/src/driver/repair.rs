@@ -97,6 +97,8 @@ pub(crate) struct RepairState {
     next_retry: Duration,
     empty_checks: u32,
     start_attempts: u32,
+    /// Whether the data is a copy that replaced data which did not start, and has not started either.
+    is_unstarted_copy: bool,
     /// The view's count of replication connections during a recovery, and the time at which it last changed.
     recovery_streams: (u64, Duration),
     failed_recovery_streams: u32,
@@ -130,6 +132,7 @@ impl RepairState {
         self.received = end.map(|_| server.lsn);
         if is_working || has_replayed_local_wal {
             self.start_attempts = 0;
+            self.is_unstarted_copy = false;
         }
         if is_working {
             self.ahead_on_timeline = None;
@@ -233,11 +236,13 @@ impl RepairState {
 
     /// Returns the reason for a repair that this node has found in its own data or server.
     fn local_reason(&self, view: &DriverView<'_>) -> Option<RepairReason> {
+        // A second copy would not start either, and would delete the original data.
+        let may_copy_help = !self.is_unstarted_copy || view.is_rebuild_due;
         if self.failed_recovery_streams >= MAX_RECOVERY_STREAMS {
             Some(RepairReason::RecoveryIncomplete)
         } else if view.now < self.next_retry {
             None
-        } else if !view.running && self.start_attempts >= MAX_START_ATTEMPTS {
+        } else if !view.running && self.start_attempts >= MAX_START_ATTEMPTS && may_copy_help {
             Some(RepairReason::StartFails)
         } else {
             let has_current_end = view.server.is_some() || (!view.running && self.current.is_some());
@@ -259,6 +264,11 @@ impl RepairState {
         self.start_attempts = self.start_attempts.saturating_add(1);
     }
 
+    /// Records that the server also fails without data, so that its exits are no evidence against the data.
+    pub(super) fn record_failure_without_data(&mut self) {
+        self.start_attempts = 0;
+    }
+
     pub(crate) fn record_failure(&mut self, reason: RepairReason, now: Duration) {
         self.withdraw();
         self.next_check = now + CHECK_INTERVAL;
@@ -271,6 +281,7 @@ impl RepairState {
         let may_persist = reason == RepairReason::StartFails;
         *self = Self {
             rewound_from: self.rewound_from.filter(|_| reason.is_rewind()),
+            is_unstarted_copy: may_persist,
             next_retry: if may_persist { now + RETRY_INTERVAL } else { now },
             ..Self::default()
         };

@@ -17,7 +17,7 @@ use crate::DatabaseError;
 /// Time without a message after which either side closes a replication connection.
 const REPLICATION_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(5);
 
-const FILE: &str = "conclave.conf";
+pub(super) const FILE: &str = "conclave.conf";
 
 /// The synchronous quorum: the standbys that can acknowledge a commit, and how many of them must do so.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -378,7 +378,11 @@ impl DriverTask {
             // Raft may confirm the configuration only now, and the recovery may need the primary's WAL.
             self.open_upstream(&goal, promised_epoch);
             let superseded = promised_epoch != self.shared.observation.borrow().promised_epoch;
-            if Instant::now() >= deadline || superseded || self.programs.postmaster().is_none() {
+            if self.programs.postmaster().is_none() {
+                let check = self.programs.start_without_data().await;
+                return check.inspect_err(|_| self.driver_state.repair.record_failure_without_data());
+            }
+            if Instant::now() >= deadline || superseded {
                 return Ok(());
             }
             tokio::time::sleep(backoff.next_delay()).await;

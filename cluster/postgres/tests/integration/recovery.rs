@@ -1,8 +1,9 @@
-//! Tests a standby that accepts no connections because it has not finished its recovery.
+//! Tests a standby that accepts no connections, because it cannot start or has not finished its recovery.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
+use conclave_cluster_state::settings::POSTGRES_PARAMETER;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::Mode;
 
@@ -81,6 +82,41 @@ fn standby_is_not_cloned_during_a_long_recovery() {
     std::fs::write(&statistics, "").unwrap();
     wait("the standby to stream", || standby.is_streaming());
     assert_eq!(standby.postmaster(), postmaster, "the standby was cloned");
+}
+
+fn set_parameter(node: &Node, name: &str, value: &str) {
+    let command = POSTGRES_PARAMETER.of(name).put(&value.to_owned());
+    node.runtime().block_on(node.consensus.propose(command)).unwrap();
+}
+
+#[test]
+fn standby_that_cannot_start_is_cloned_only_if_its_data_is_the_cause() {
+    let (_root, [primary, _other, mut standby]) = start_cluster();
+    let kept_data = standby.dir.join("postgres/data.old");
+    // The kernel never overcommits huge pages.
+    set_parameter(&primary, "huge_pages", "on");
+    set_parameter(&primary, "shared_buffers", "7TB");
+    wait("the standby to store the parameter", || {
+        let settings = std::fs::read_to_string(standby.postgres_data().join("conclave.conf"));
+        settings.unwrap().contains("7TB")
+    });
+    standby.database.restart();
+    let log = standby.dir.join("postgres/postgres.log");
+    wait("many failed starts", || {
+        let text = std::fs::read_to_string(&log).unwrap();
+        kept_data.exists() || text.matches("could not map anonymous shared memory").count() >= 20
+    });
+    assert!(!kept_data.exists(), "intact data was replaced");
+    set_parameter(&primary, "shared_buffers", "32MB");
+    set_parameter(&primary, "huge_pages", "off");
+    wait("the standby to stream", || standby.is_streaming());
+    assert!(!kept_data.exists(), "intact data was replaced");
+
+    shut_down(&mut standby);
+    std::fs::write(standby.postgres_data().join("global/pg_control"), [0; 8192]).unwrap();
+    standby.start_manager();
+    wait("the clone to stream", || standby.is_streaming());
+    assert!(kept_data.exists());
 }
 
 #[test]

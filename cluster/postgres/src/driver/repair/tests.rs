@@ -8,9 +8,18 @@ use crate::driver::session::ServerState;
 /// Changes the driver's inputs before each iteration.
 type Fault = fn(&mut DriverView<'_>, &mut Findings);
 
-/// Runs a standby that does not stream for a minute, and returns its first repair. The cluster responds to the checks
+/// Runs a standby that does not stream for two minutes, and returns its first repair. The cluster responds to the checks
 /// for which `responds` is true.
 fn first_repair(fault: Fault, responds: fn(&DriverView<'_>) -> bool, other_repairs: &[Repair]) -> Option<RepairReason> {
+    next_repair(DriverState::default(), fault, responds, other_repairs)
+}
+
+fn next_repair(
+    mut state: DriverState,
+    fault: Fault,
+    responds: fn(&DriverView<'_>) -> bool,
+    other_repairs: &[Repair],
+) -> Option<RepairReason> {
     let database = DatabaseState::default();
     let goal = Goal::Standby {
         epoch: 3,
@@ -22,9 +31,8 @@ fn first_repair(fault: Fault, responds: fn(&DriverView<'_>) -> bool, other_repai
         timeline: 1,
         ..ServerState::default()
     };
-    let mut state = DriverState::default();
     let mut running = true;
-    for iteration in 0..600 {
+    for iteration in 0..1200 {
         let mut view = DriverView {
             me: NodeId(1),
             is_only_node: false,
@@ -148,4 +156,19 @@ fn a_standby_that_cannot_be_spared_keeps_its_data() {
     };
     assert_eq!(first_repair(is_ahead, |_| true, &[]), None);
     assert_eq!(first_repair(is_damaged, |_| true, &[]), None);
+}
+
+#[test]
+fn a_copy_that_does_not_start_either_is_replaced_only_on_request() {
+    let mut copied = DriverState::default();
+    copied.record_repaired(RepairReason::StartFails, Duration::ZERO);
+    let fails = evidence(RepairReason::StartFails);
+    assert_eq!(next_repair(copied.clone(), fails, |_| true, &[]), None);
+
+    let is_requested: Fault = |view, findings| {
+        evidence(RepairReason::StartFails)(view, findings);
+        view.is_rebuild_due = true;
+    };
+    let repair = next_repair(copied, is_requested, |_| true, &[]);
+    assert_eq!(repair, Some(RepairReason::StartFails));
 }
