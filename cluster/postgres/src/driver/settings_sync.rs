@@ -89,10 +89,15 @@ impl DriverTask {
     /// Applies changed parameters and handles restart requests. Returns `true` if the server was stopped or restarted,
     /// in which case the caller must observe it again.
     pub(super) async fn sync_settings(&mut self, view: &DriverView<'_>) -> Result<bool, DatabaseError> {
+        let parameters = Parameters::from_state(&self.shared.state.borrow());
         let Some(server_state) = view.server else {
+            // One of the parameters may be the reason why the server does not run.
+            self.shared.details.send_if_modified(|details| {
+                let before = std::mem::replace(&mut details.parameters.wanted, parameters.0);
+                before != details.parameters.wanted
+            });
             return Ok(false);
         };
-        let parameters = Parameters::from_state(&self.shared.state.borrow());
         let has_new_timeout = self.settings_sync.archive_timeout != self.programs.archive_timeout.get();
         if (has_new_timeout || self.settings_sync.parameters.as_ref() != Some(&parameters))
             && let Some(quorum) = self.settings_sync.quorum.clone()

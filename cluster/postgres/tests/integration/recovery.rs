@@ -107,6 +107,12 @@ fn standby_that_cannot_start_is_cloned_only_if_its_data_is_the_cause() {
         kept_data.exists() || text.matches("could not map anonymous shared memory").count() >= 20
     });
     assert!(!kept_data.exists(), "intact data was replaced");
+    set_parameter(&primary, "work_mem", "9MB");
+    wait("the status to show the error and the parameters", || {
+        let status = standby.database.status();
+        let has_error = status.cause.is_some_and(|cause| cause.contains("shared memory"));
+        has_error && status.parameters.wanted.contains_key("work_mem")
+    });
     set_parameter(&primary, "shared_buffers", "32MB");
     set_parameter(&primary, "huge_pages", "off");
     wait("the standby to stream", || standby.is_streaming());
