@@ -80,7 +80,9 @@ impl MembersOnly {
         // A node that has just joined does not know all members yet, so only removed nodes are rejected. The cluster's
         // CA has authenticated the caller.
         if self.state.borrow().has_left(NodeId(peer.node_id)) {
-            return Err("the node is not, or no longer, a member of this cluster");
+            return Err(
+                "the calling node was removed from the cluster; empty its data directory before it joins again",
+            );
         }
         Ok(())
     }

@@ -33,6 +33,8 @@ struct Attempt {
     /// Time since the first attempt started.
     total_duration: Duration,
     is_target_alive: bool,
+    /// Whether the node that was primary before the attempt is running.
+    is_source_alive: bool,
 }
 
 impl Attempt {
@@ -43,6 +45,18 @@ impl Attempt {
     fn should_retry(self) -> bool {
         let is_lagging = self.was_abandoned && self.duration >= MAX_REPEATED_WRITE_PAUSE.get();
         self.is_target_alive && !is_lagging && self.total_duration < MOVE_TIMEOUT
+    }
+
+    fn failure_reason(self) -> &'static str {
+        if !self.is_target_alive {
+            "that node is down"
+        } else if self.was_abandoned && !self.is_source_alive {
+            "the current primary is down, so only a failover can replace it. If failover is paused, run \
+             `conclave cluster failover resume`"
+        } else {
+            "its standby did not take over in time, and another node is primary; `conclave cluster status` shows \
+             the cause"
+        }
     }
 }
 
@@ -147,12 +161,13 @@ impl AdminClient {
                 duration: proposed.elapsed(),
                 total_duration: started.elapsed(),
                 is_target_alive: after.nodes.iter().any(|node| node.id == target.id && node.alive),
+                is_source_alive: after.nodes.iter().any(|node| node.id == before && node.alive),
             };
             if !attempt.should_retry() {
                 return Err(ConsensusError::NotMoved(format!(
-                    "failed to move the PostgreSQL primary to {}: its standby did not take over in time, and another \
-                     node is primary; `conclave cluster status` shows the cause",
-                    target.name
+                    "failed to move the PostgreSQL primary to {}: {}",
+                    target.name,
+                    attempt.failure_reason()
                 )));
             }
             tokio::time::sleep(backoff.next_delay()).await;
@@ -213,6 +228,7 @@ mod tests {
         duration: Duration::from_millis(50),
         total_duration: Duration::from_secs(1),
         is_target_alive: true,
+        is_source_alive: true,
     };
 
     #[test]
@@ -243,6 +259,17 @@ mod tests {
             ..ABANDONED_AT_ONCE
         };
         assert!(!dead.should_retry());
+        assert_eq!(dead.failure_reason(), "that node is down");
+    }
+
+    #[test]
+    fn switchover_from_a_dead_primary_names_the_failover() {
+        let without_source = Attempt {
+            is_source_alive: false,
+            ..ABANDONED_AT_ONCE
+        };
+        assert!(without_source.failure_reason().contains("failover resume"));
+        assert!(!ABANDONED_AT_ONCE.failure_reason().contains("failover resume"));
     }
 
     #[test]
