@@ -297,8 +297,13 @@ impl<'a> Change<'a> {
         if !self.parameters.is_empty() {
             notes.push("`conclave cluster settings list` shows whether PostgreSQL needs a restart".into());
         }
+        let has_passphrase = |settings: &ClusterSettings| settings.values.contains_key("backup.passphrase_file");
+        let is_passphrase_removed = has_passphrase(&self.before) && !has_passphrase(&self.settings);
         if self.config.backup.is_some() && self.node.load()?.backup.is_none() {
             notes.push("backups have stopped; run `conclave backup disable` to release the retained WAL".into());
+        }
+        if is_passphrase_removed {
+            notes.push("the cluster no longer has the passphrase; its backups open only with your copy of it".into());
         }
         Ok(notes)
     }
