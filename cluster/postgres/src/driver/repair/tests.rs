@@ -8,7 +8,7 @@ use crate::driver::session::ServerState;
 /// Changes the driver's inputs before each iteration.
 type Fault = fn(&mut DriverView<'_>, &mut Findings);
 
-/// Runs a standby that does not stream for two minutes, and returns its first repair. The cluster responds to the checks
+/// Runs a standby that does not stream for 120 s, and returns its first repair. The cluster responds to the checks
 /// for which `responds` is true.
 fn first_repair(fault: Fault, responds: fn(&DriverView<'_>) -> bool, other_repairs: &[Repair]) -> Option<RepairReason> {
     next_repair(DriverState::default(), fault, responds, other_repairs)

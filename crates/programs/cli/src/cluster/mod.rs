@@ -205,7 +205,7 @@ pub(crate) enum ClusterCommand {
 pub(crate) enum FailoverCommand {
     /// Keep the primary where it is, even if it fails, for example during network maintenance.
     ///
-    /// The status is degraded until `resume`. `set-active` still moves a running primary, and Raft still elects leaders.
+    /// The status is degraded until `resume`. `set-active` moves a running primary, and Raft still elects leaders.
     Pause(NodeArgs),
     /// Replace a failed primary automatically again.
     Resume(NodeArgs),
