@@ -243,8 +243,12 @@ impl Route {
 
     /// Declares that the route only reads, although its method could write.
     pub(crate) fn read_only(self) -> Self {
+        let primary_check = match self.primary_check {
+            PrimaryCheck::Rejections => PrimaryCheck::AllResponses,
+            unchanged => unchanged,
+        };
         Self {
-            primary_check: PrimaryCheck::AllResponses,
+            primary_check,
             ..self.without_transaction().unaudited()
         }
     }
