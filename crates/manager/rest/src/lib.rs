@@ -48,7 +48,7 @@ pub use list_cache::ListCache;
 pub use openapi::openapi;
 pub use route_table::{Access, Route};
 pub use routes::metrics::influxdb_router;
-pub use stale_reads::PrimaryCheck;
+pub use stale_reads::Confirmation;
 pub use state::{RestParts, RestState};
 pub use trace::traced;
 pub use worker_api::worker_router;

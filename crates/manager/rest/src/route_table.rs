@@ -27,7 +27,7 @@ use crate::input::{Incoming, Input, query_pairs};
 use crate::openapi::OperationDescription;
 use crate::reply::Reply;
 use crate::retry::retry_rolled_back;
-use crate::stale_reads::{PrimaryCheck, withhold_stale};
+use crate::stale_reads::{Confirmation, withhold_stale};
 use crate::state::RestState;
 use crate::{idempotency, install_links};
 
@@ -98,7 +98,7 @@ pub struct Route {
     pub is_atomic: bool,
     pub accepts_idempotency_key: bool,
     pub audit: Audit,
-    pub primary_check: PrimaryCheck,
+    pub confirmation: Confirmation,
     pub(crate) description: &'static str,
     /// The status of a successful response that has a body.
     pub(crate) status: StatusCode,
@@ -143,10 +143,10 @@ impl Route {
             } else {
                 Audit::Undeclared
             },
-            primary_check: match access {
-                Access::Open => PrimaryCheck::Never,
-                _ if method.is_safe() => PrimaryCheck::AllResponses,
-                _ => PrimaryCheck::Rejections,
+            confirmation: match access {
+                Access::Open => Confirmation::Never,
+                _ if method.is_safe() => Confirmation::AllResponses,
+                _ => Confirmation::Rejections,
             },
             method,
             path,
@@ -243,12 +243,12 @@ impl Route {
 
     /// Declares that the route only reads, although its method could write.
     pub(crate) fn read_only(self) -> Self {
-        let primary_check = match self.primary_check {
-            PrimaryCheck::Rejections => PrimaryCheck::AllResponses,
+        let confirmation = match self.confirmation {
+            Confirmation::Rejections => Confirmation::AllResponses,
             unchanged => unchanged,
         };
         Self {
-            primary_check,
+            confirmation,
             ..self.without_transaction().unaudited()
         }
     }
@@ -256,7 +256,7 @@ impl Route {
     /// Declares that the route reports health, so it responds without confirming the primary.
     pub(crate) fn reports_health(self) -> Self {
         Self {
-            primary_check: PrimaryCheck::Never,
+            confirmation: Confirmation::Never,
             ..self
         }
     }
@@ -327,7 +327,7 @@ async fn serve(route: &'static Route, state: RestState, path: RawPathParams, req
         let result = authenticate_and_serve(route, Arc::clone(&state), path, request).await;
         result.into_response()
     };
-    withhold_stale(state.cluster.as_ref(), route.primary_check, Box::pin(respond)).await
+    withhold_stale(state.cluster.as_ref(), route.confirmation, Box::pin(respond)).await
 }
 
 async fn authenticate_and_serve(

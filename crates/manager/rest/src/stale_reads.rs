@@ -8,7 +8,7 @@ use crate::error::Rejection;
 
 /// The responses of a route for which the node must confirm its primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PrimaryCheck {
+pub enum Confirmation {
     /// The route only reads.
     AllResponses,
     /// The route writes. A deposed primary cannot commit, but its old rows can cause a rejection.
@@ -20,20 +20,18 @@ pub enum PrimaryCheck {
 /// Returns the response, or 503 if it may lack a write that was acknowledged before the request arrived.
 pub(crate) async fn withhold_stale(
     cluster: &dyn ClusterView,
-    check: PrimaryCheck,
+    confirmation: Confirmation,
     respond: impl Future<Output = Response>,
 ) -> Response {
-    if check == PrimaryCheck::Never {
+    if confirmation == Confirmation::Never {
         return respond.await;
     }
     let is_current = cluster.check_primary();
     let response = respond.await;
     let status = response.status();
-    let needs_confirmation = match check {
-        PrimaryCheck::AllResponses => !status.is_server_error(),
-        PrimaryCheck::Rejections | PrimaryCheck::Never => status.is_client_error(),
-    };
-    if !needs_confirmation || is_current.await {
+    let is_rejection = status.is_client_error();
+    let is_read = confirmation == Confirmation::AllResponses && !status.is_server_error();
+    if !(is_rejection || is_read) || is_current.await {
         return response;
     }
     let reason = "this node cannot confirm that it uses the current primary".to_owned();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use conclave_chaos_tests::hosts::Hosts;
 use conclave_chaos_tests::{TestCluster, wait_for};
 use conclave_localcluster::RestClient;
-use conclave_rest::{Access, PrimaryCheck};
+use conclave_rest::{Access, Confirmation};
 use futures::future::join_all;
 use serde_json::{Value, json};
 
@@ -56,12 +56,12 @@ fn every_route_confirms_the_primary_unless_it_reports_health() {
             .iter()
             .any(|prefix| route.path.starts_with(prefix));
         let expected = if route.access == Access::Open || is_health {
-            PrimaryCheck::Never
+            Confirmation::Never
         } else if route.method.is_safe() || is_query {
-            PrimaryCheck::AllResponses
+            Confirmation::AllResponses
         } else {
-            PrimaryCheck::Rejections
+            Confirmation::Rejections
         };
-        assert_eq!(route.primary_check, expected, "{} {}", route.method, route.path);
+        assert_eq!(route.confirmation, expected, "{} {}", route.method, route.path);
     }
 }
