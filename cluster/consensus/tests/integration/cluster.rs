@@ -690,7 +690,7 @@ fn removed_node_and_foreign_node_are_rejected() {
     one.block_on(one.consensus.propose(Command::RemoveNode(NodeId(2))))
         .unwrap();
     let status = request_report(&two.dir).unwrap_err();
-    assert!(status.message().contains("no longer"), "{status}");
+    assert!(status.message().contains("was removed from the cluster"), "{status}");
 
     let other_root = tempfile::tempdir().unwrap();
     let foreign_node = bootstrap_node(other_root.path());
