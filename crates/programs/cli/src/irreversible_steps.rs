@@ -119,7 +119,8 @@ const EXEMPT_PLACES: &[(&str, &str)] = &[
     (
         "they delete temporary directories",
         "archive/src/job.rs, backup/src/restore/mod.rs, backup/src/scratch.rs, cli/src/cluster/settings/postgres.rs, \
-         filesync/src/tree/disk.rs, node/src/data_dir.rs, operations/src/scripts/supervisor.rs, plugins/src/upload.rs",
+         filesync/src/tree/disk.rs, node/src/data_dir.rs, operations/src/scripts/supervisor.rs, plugins/src/upload.rs, \
+         postgres/src/driver/start_check.rs",
     ),
     (
         "they delete working copies and the spools of workers, which are not a node's replica",
