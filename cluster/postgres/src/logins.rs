@@ -1,6 +1,7 @@
 //! Database logins for people. These logins can read the manager's data and may connect from other machines.
 
 use conclave_net::NodeIdentity;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
 use crate::{DATABASE, DatabaseError, SUPERUSER, superuser_password};
@@ -112,7 +113,12 @@ impl Logins {
              ALTER ROLE \"{name}\" SET default_transaction_read_only = {read_only}"
         );
         let created = self.0.batch_execute(&statements).await;
-        created.map_err(DatabaseError::query("create the login"))
+        match created {
+            Err(error) if error.code() == Some(&SqlState::DUPLICATE_OBJECT) => Err(DatabaseError::Unexpected(format!(
+                "the login {name:?} already exists; to replace it, first run `conclave database login remove {name}`"
+            ))),
+            created => created.map_err(DatabaseError::query("create the login")),
+        }
     }
 
     /// Removes a login and terminates its connections.

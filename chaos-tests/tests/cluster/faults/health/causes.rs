@@ -122,6 +122,8 @@ async fn logins_can_neither_take_the_managers_connections_nor_block_a_node() {
             .unwrap()
     };
     let ada = create(&["ada", "--writes", "--connections", "2"]);
+    let repeated = test.conclave(1, &["database", "login", "create", "ada"]).unwrap_err();
+    assert!(repeated.contains("login remove ada"), "{repeated}");
     let holder = log_in(&ada).await.unwrap();
     let other = log_in(&ada).await.unwrap();
     assert!(
