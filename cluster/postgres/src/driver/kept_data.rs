@@ -12,6 +12,7 @@ use crate::DatabaseError;
 const DEFAULT_NAME: &str = "data.old";
 const NAME_AFTER_RESTORE: &str = "data.old.replaced";
 const PROTECTION_MARKER: &str = "conclave.before-restore";
+const UNSTARTED_MARKER: &str = "conclave.unstarted-copy";
 
 /// Returns the name for a directory that the next replacement may delete.
 pub(crate) fn reusable_name(base: &Path) -> &'static str {
@@ -39,6 +40,26 @@ pub(crate) fn protect(data: &Path) -> Result<(), DatabaseError> {
     }
     let marker = data.join(PROTECTION_MARKER);
     durable::write(&marker, b"", 0o644).map_err(DatabaseError::file("write", &marker))
+}
+
+/// Marks a copy that replaces data which did not start. Until the copy has started, nothing shows that the kept data
+/// was the cause, so no further copy may delete that data.
+pub(crate) fn mark_unstarted_copy(copy: &Path) -> Result<(), DatabaseError> {
+    let marker = copy.join(UNSTARTED_MARKER);
+    durable::write(&marker, b"", 0o644).map_err(DatabaseError::file("write", &marker))
+}
+
+pub(crate) fn is_unstarted_copy(data: &Path) -> bool {
+    data.join(UNSTARTED_MARKER).exists()
+}
+
+/// Removes the marker of [`mark_unstarted_copy`], if there is one.
+pub(crate) fn mark_started(data: &Path) -> Result<(), DatabaseError> {
+    if !is_unstarted_copy(data) {
+        return Ok(());
+    }
+    let marker = data.join(UNSTARTED_MARKER);
+    std::fs::remove_file(&marker).map_err(DatabaseError::file("remove", &marker))
 }
 
 #[cfg(test)]

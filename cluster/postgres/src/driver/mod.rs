@@ -192,6 +192,8 @@ impl Driver {
             replication_password: options.replication_password,
         };
         programs.write_passfile()?;
+        let mut driver_state = DriverState::new(acknowledged);
+        driver_state.repair.is_unstarted_copy = kept_data::is_unstarted_copy(&programs.layout.data);
         let task = DriverTask {
             shared: Arc::clone(&shared),
             programs,
@@ -201,7 +203,7 @@ impl Driver {
             session: None,
             expects_server: false,
             recovery: None,
-            driver_state: DriverState::new(acknowledged),
+            driver_state,
             draining: None,
             settings_sync: SettingsSync::default(),
             started: Instant::now(),

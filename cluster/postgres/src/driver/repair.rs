@@ -97,8 +97,9 @@ pub(crate) struct RepairState {
     next_retry: Duration,
     empty_checks: u32,
     start_attempts: u32,
-    /// Whether the data is a copy that replaced data which did not start, and has not started either.
-    is_unstarted_copy: bool,
+    /// Whether the data is a copy that replaced data which did not start, and has not started either. A marker in
+    /// the copy keeps this across restarts of the manager.
+    pub(super) is_unstarted_copy: bool,
     /// The view's count of replication connections during a recovery, and the time at which it last changed.
     recovery_streams: (u64, Duration),
     failed_recovery_streams: u32,

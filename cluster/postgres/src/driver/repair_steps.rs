@@ -198,6 +198,9 @@ impl DriverTask {
             tracing::warn!(%error, "failed to remove an incomplete copy of the database");
         }
         let copy = copied?;
+        if reason == RepairReason::StartFails {
+            kept_data::mark_unstarted_copy(&copy)?;
+        }
         let state = Arc::clone(&self.shared.state.borrow());
         let me = self.shared.me;
         let kept = match reason {

@@ -20,7 +20,7 @@ use super::server_settings::SyncQuorum;
 use super::session::{ServerState, Session};
 use super::settings_sync::SettingsSync;
 use super::stream_check::ServerSample;
-use super::{Shared, repair};
+use super::{Shared, kept_data, repair};
 use crate::network::MIN_PROMOTION_TIME;
 use crate::{DatabaseError, FAST_FAILOVER_VERSION, SegmentSize};
 
@@ -75,6 +75,9 @@ impl DriverTask {
         let view = self.build_view(&goal, server_state.as_ref(), &database);
         self.publish_observation(&view, promised_epoch);
         let working = async {
+            if !self.driver_state.repair.is_unstarted_copy {
+                kept_data::mark_started(&self.programs.layout.data)?;
+            }
             if self.sync_settings(&view).await? {
                 return Ok(false);
             }

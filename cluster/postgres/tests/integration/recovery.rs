@@ -126,6 +126,33 @@ fn standby_that_cannot_start_is_cloned_only_if_its_data_is_the_cause() {
 }
 
 #[test]
+fn restarted_manager_does_not_replace_a_copy_that_has_never_started() {
+    let (_root, [_primary, _other, mut standby]) = start_cluster();
+    shut_down(&mut standby);
+    std::fs::write(standby.postgres_data().join("original"), "").unwrap();
+    let original = standby.dir.join("postgres/data.old/original");
+    // Neither the settings nor the data cause this failure.
+    let socket = standby.dir.join("postgres/run/.s.PGSQL.5432");
+    std::fs::create_dir(&socket).unwrap();
+    standby.start_manager();
+    let marker = standby.postgres_data().join("conclave.unstarted-copy");
+    wait("the first copy", || marker.exists());
+
+    standby.kill_manager();
+    let log = standby.dir.join("postgres/postgres.log");
+    std::fs::write(&log, "").unwrap();
+    standby.start_manager();
+    wait("many failed starts", || {
+        let text = std::fs::read_to_string(&log).unwrap();
+        text.matches("could not create any Unix-domain sockets").count() >= 20
+    });
+    assert!(original.exists(), "a second copy has deleted the original data");
+
+    std::fs::remove_dir(&socket).unwrap();
+    wait("the copy to start", || standby.is_streaming() && !marker.exists());
+}
+
+#[test]
 fn standby_whose_recovery_needs_removed_wal_is_cloned() {
     check_clone_after_removed_wal(conclave_types::CLUSTER_VERSION);
 }
