@@ -123,3 +123,10 @@ pub fn clear(work: &Path) -> Result<(), BackupError> {
         _ => Ok(()),
     }
 }
+
+fn remove_if_present(file: &Path) -> Result<(), BackupError> {
+    match std::fs::remove_file(file) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(BackupError::file("remove", file)(error)),
+        _ => Ok(()),
+    }
+}

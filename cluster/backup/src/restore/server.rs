@@ -12,7 +12,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
 use super::wal_feed::{RESTORE_COMMAND, WalFeed};
-use super::{RestoreOptions, RestoreProgress, RestoreSource, RestoredDatabase};
+use super::{RestoreOptions, RestoreProgress, RestoreSource, RestoredDatabase, remove_if_present};
 use crate::BackupError;
 use crate::create::write_private;
 use crate::plan::Target;
@@ -164,11 +164,7 @@ fn configure(data: &Path, control: &str, source: &RestoreSource, options: &Resto
         write_private(&path, text)?;
         options.programs.account.chown(&path)?;
     }
-    let standby = data.join("standby.signal");
-    match std::fs::remove_file(&standby) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(BackupError::file("remove", standby)(error)),
-        _ => Ok(()),
-    }
+    remove_if_present(&data.join("standby.signal"))
 }
 
 fn log_file(options: &RestoreOptions) -> PathBuf {
@@ -180,11 +176,7 @@ fn spawn(data: &Path, options: &RestoreOptions) -> Result<Child, BackupError> {
     let output = std::fs::File::create(&log_path).map_err(BackupError::file("create", &log_path))?;
     // A server that was killed leaves this file, and its process ID may be in use again.
     let socket_lock = options.socket_dir.join(format!(".s.PGSQL.{PORT}.lock"));
-    if let Err(error) = std::fs::remove_file(&socket_lock)
-        && error.kind() != std::io::ErrorKind::NotFound
-    {
-        return Err(BackupError::file("remove", socket_lock)(error));
-    }
+    remove_if_present(&socket_lock)?;
     let mut command = options.programs.command("postgres", &options.work);
     // These settings must not reach the node's server, so they are not in the file. An interrupted recovery starts
     // over, so nothing has to be synced before the end.

@@ -15,7 +15,7 @@ use conclave_runtime::{TaskHandle, Tasks};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStdin, ChildStdout};
 
-use super::{RestoreOptions, RestoreProgress, RestoreSource, check_space};
+use super::{RestoreOptions, RestoreProgress, RestoreSource, check_space, remove_if_present};
 use crate::BackupError;
 use crate::repository::run_blocking;
 use crate::wal::{Segment, parse_history_name};
@@ -157,11 +157,11 @@ impl<'a> WalFeed<'a> {
         for entry in directory.read_dir().map_err(BackupError::file("list", &directory))? {
             let entry = entry.map_err(BackupError::file("list", &directory))?;
             let segment = Segment::parse(&entry.file_name().to_string_lossy(), requested.size);
-            if segment.is_some_and(|segment| segment.end().0 + KEPT_BYTES <= requested.start().0)
-                && let Err(error) = std::fs::remove_file(entry.path())
-                && error.kind() != std::io::ErrorKind::NotFound
-            {
-                return Err(BackupError::file("remove", entry.path())(error));
+            if segment.is_some_and(|segment| segment.end().0 + KEPT_BYTES <= requested.start().0) {
+                remove_if_present(&entry.path())?;
+                // The server creates this file for each restored segment, and removes it only with that segment.
+                let status = directory.join("archive_status").join(entry.file_name());
+                remove_if_present(&status.with_extension("done"))?;
             }
         }
         Ok(())

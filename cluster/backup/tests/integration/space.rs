@@ -61,6 +61,12 @@ async fn assert_restore_fits(segment_mib: u64, segments: u32, bytes: i32) {
     measure();
     let restored = server.finish().await.unwrap();
     assert!(restored.reached > source.plan.segments.last().unwrap().start());
+    let wal = restored.data.join("pg_wal");
+    for entry in wal.join("archive_status").read_dir().unwrap() {
+        let status = entry.unwrap().path();
+        let segment = wal.join(status.file_stem().unwrap());
+        assert!(segment.exists(), "{} has outlived its segment", status.display());
+    }
     let extra = peak.load(Ordering::Relaxed).saturating_sub(manifest.bytes) / MIB;
     println!(
         "{segments} segments: a backup of {} MiB needed {extra} MiB more",
