@@ -28,9 +28,10 @@ use crate::{FileSyncError, NewFile, SpaceAction, SpaceReport, parse_path};
 
 /// Timeout for requests that the node serves from memory.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout between two pieces of a download. The download as a whole has no timeout, because a file may be large.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(120);
-const SCRUB_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Timeout for a read that may need chunks from a peer. It applies to each piece of a download.
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for work that grows with the number or size of the files. The connection's pings detect a frozen node.
+const BULK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const PIECE_BYTES: usize = 256 << 10;
 const PIECE_QUEUE_CAPACITY: usize = 4;
 
@@ -325,7 +326,7 @@ impl ChunkSource for FilesClient {
             let mut messages = client.fetch(proto::FetchRequest { hashes }).await?.into_inner();
             messages.message().await
         };
-        let response = tokio::time::timeout(PIECE_TIMEOUT, fetch).await;
+        let response = tokio::time::timeout(READ_TIMEOUT, fetch).await;
         let response = response.map_err(|_| FileSyncError::Remote("timed out waiting for the node".into()))?;
         let mut message = response.map_err(|status| status_to_error(&status))?.unwrap_or_default();
         let content = message.chunks.pop().map(|chunk| chunk.data);
@@ -342,7 +343,8 @@ impl FilesClient {
         let channel = PeerConnector::new(identity)?.channel(identity.node_id, address, port)?;
         Ok(Self {
             contents: ContentsClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
-            client: OperatorClient::new(channel),
+            // A listing is one message, which grows with its directory.
+            client: OperatorClient::new(channel).max_decoding_message_size(usize::MAX),
         })
     }
 
@@ -373,7 +375,7 @@ impl FilesClient {
     pub async fn space(&self, free: bool, keep_history: bool) -> Result<SpaceReport, FileSyncError> {
         let mut client = self.client.clone();
         let request = proto::SpaceRequest { free, keep_history };
-        self.call(SCRUB_TIMEOUT, client.space(request)).await
+        self.call(BULK_TIMEOUT, client.space(request)).await
     }
 
     /// Makes the node check and repair all files. Returns a summary of those that have no intact copy, if there are
@@ -386,7 +388,7 @@ impl FilesClient {
         let request = client.check(proto::CheckRequest {
             scope: proto::CheckScope::Cluster.into(),
         });
-        let reply = match tokio::time::timeout(SCRUB_TIMEOUT, request).await {
+        let reply = match tokio::time::timeout(BULK_TIMEOUT, request).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => return Ok(None),
             Ok(Err(status)) => return Err(status_to_error(&status)),
@@ -406,7 +408,7 @@ impl FilesClient {
     pub async fn list(&self, path: &[u8]) -> Result<Vec<EntryInfo>, FileSyncError> {
         let mut client = self.client.clone();
         let path = Bytes::copy_from_slice(path);
-        self.call(CALL_TIMEOUT, client.list(proto::PathRequest { path })).await
+        self.call(READ_TIMEOUT, client.list(proto::PathRequest { path })).await
     }
 
     /// Returns the versions of a path, with the current one last.
@@ -416,7 +418,7 @@ impl FilesClient {
     pub async fn versions(&self, path: &FilePath) -> Result<Vec<EntryInfo>, FileSyncError> {
         let mut client = self.client.clone();
         let path = Bytes::copy_from_slice(path.as_bytes());
-        self.call(CALL_TIMEOUT, client.versions(proto::PathRequest { path }))
+        self.call(READ_TIMEOUT, client.versions(proto::PathRequest { path }))
             .await
     }
 
@@ -430,19 +432,19 @@ impl FilesClient {
         version: Option<u64>,
         out: &mut impl io::Write,
     ) -> Result<u64, FileSyncError> {
-        let mut client = self.client.clone().max_decoding_message_size(16 << 20);
+        let mut client = self.client.clone();
         let request = proto::ReadRequest {
             path: Bytes::copy_from_slice(path.as_bytes()),
             version: version.unwrap_or_default(),
         };
         let timed_out = |_| FileSyncError::Remote("timed out waiting for the node".into());
-        let response = tokio::time::timeout(CALL_TIMEOUT, client.read(request))
+        let response = tokio::time::timeout(READ_TIMEOUT, client.read(request))
             .await
             .map_err(timed_out)?;
         let mut pieces = response.map_err(|status| status_to_error(&status))?.into_inner();
         let mut bytes = 0;
         loop {
-            let piece = tokio::time::timeout(PIECE_TIMEOUT, pieces.message())
+            let piece = tokio::time::timeout(READ_TIMEOUT, pieces.message())
                 .await
                 .map_err(timed_out)?;
             let Some(piece) = piece.map_err(|status| status_to_error(&status))? else {
@@ -496,7 +498,7 @@ impl FilesClient {
                 }
             }
         });
-        let upload = self.call(SCRUB_TIMEOUT, client.put(ReceiverStream::new(receiver).boxed()));
+        let upload = self.call(BULK_TIMEOUT, client.put(ReceiverStream::new(receiver).boxed()));
         let mut upload = std::pin::pin!(upload);
         let reply: VersionReply = tokio::select! {
             // The node rejected the upload before it was complete.
@@ -518,7 +520,7 @@ impl FilesClient {
     pub async fn remove(&self, path: &FilePath, expected: Expected) -> Result<u64, FileSyncError> {
         let mut client = self.client.clone();
         let request = change_request(path, None, expected);
-        let reply: VersionReply = self.call(CALL_TIMEOUT, client.remove(request)).await?;
+        let reply: VersionReply = self.call(BULK_TIMEOUT, client.remove(request)).await?;
         Ok(reply.version)
     }
 
@@ -529,7 +531,7 @@ impl FilesClient {
     pub async fn restore(&self, path: &FilePath, version: Option<u64>) -> Result<u64, FileSyncError> {
         let mut client = self.client.clone();
         let request = change_request(path, version, Expected::Anything);
-        let reply: VersionReply = self.call(CALL_TIMEOUT, client.restore(request)).await?;
+        let reply: VersionReply = self.call(BULK_TIMEOUT, client.restore(request)).await?;
         Ok(reply.version)
     }
 
@@ -539,7 +541,7 @@ impl FilesClient {
     /// [`FileSyncError::Remote`] with the node's error message.
     pub async fn scrub(&self) -> Result<ScrubReport, FileSyncError> {
         let mut client = self.client.clone();
-        self.call(SCRUB_TIMEOUT, client.scrub(proto::ScrubRequest {})).await
+        self.call(BULK_TIMEOUT, client.scrub(proto::ScrubRequest {})).await
     }
 }
 

@@ -6,6 +6,7 @@ mod full_disk;
 mod maintenance;
 mod many_files;
 mod nodes;
+mod operator;
 mod receive;
 mod support;
 mod watch_limit;
