@@ -62,6 +62,34 @@ async fn an_install_cannot_resume_after_an_uninstall() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_failed_update_can_resume_only_until_another_one_changes_the_deployment() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    let blueprint = PICKY.replace("default: 80}", "default: 81}, note: {default: old}");
+    api.deploy("d", &blueprint, FILES).await;
+    api.run("d", "install", json!({})).await;
+    let with_database = format!("{blueprint}  database: {{type: cloudify.nodes.Root}}\n");
+    api.upload("with-database", &with_database, FILES).await;
+
+    let resume = json!({"action": "resume"});
+    for later in [
+        json!({"blueprint_id": "with-database"}),
+        json!({"inputs": {"note": "new"}}),
+    ] {
+        let update = api.send(UPDATE, json!({"inputs": {"port": 80}})).await;
+        let failed = api.finish(&update["execution_id"]).await;
+        api.send(&control(&failed), resume.clone()).await;
+        let repeated = api.finish(&failed["id"]).await;
+        assert!(repeated["error"].as_str().unwrap().contains("create"), "{repeated}");
+
+        api.succeed(&api.send(UPDATE, later).await["execution_id"]).await;
+        api.assert_rejected(&control(&failed), resume.clone(), &["Start a new update"])
+            .await;
+        assert_eq!(api.instances("d", "database").await.len(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn scale_aborts_an_unfinished_modification_and_checks_the_named_instances() {
     let test = TestCluster::shared().await;
     let api = test.api(1);

@@ -13,6 +13,7 @@ use crate::deployments::lock_deployment;
 use crate::events::insert_events;
 use crate::execution_states::ENDED;
 use crate::remote_tasks::IS_UNSETTLED;
+use crate::updates::reject_outdated_update;
 use crate::{Authority, ObjectAuthority, Store, StoreError, WritableResource};
 
 /// The `NOTIFY` channel that wakes the managers.
@@ -209,6 +210,7 @@ impl Store {
         );
         transaction.write(&clear_tasks, &[&id.0]).await?;
         restart_if_rolled_back(&transaction, id).await?;
+        reject_outdated_update(&transaction, id).await?;
         notify(&transaction, id).await?;
         transaction.commit().await?;
         Ok(true)

@@ -1,6 +1,7 @@
 //! Deployment updates, from the request until they are finished or rolled back.
 
 use conclave_model::{DeploymentId, UpdateId};
+use conclave_types::ExecutionId;
 use serde_json::Value;
 use tokio_postgres::types::Json;
 use uuid::Uuid;
@@ -222,13 +223,15 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution; [`StoreError::NotFound`] if the new blueprint
-    /// no longer exists.
+    /// no longer exists; [`StoreError::Conflict`] if the update would undo another one.
     pub async fn update_start(&self, claim: &ClaimedExecution, start: &UpdateStart) -> Result<(), StoreError> {
         let mut client = self.writer(claim).await?;
         let transaction = client.transaction().await?;
         lock_claimed_deployment(&transaction, claim).await?;
+        reject_outdated_update(&transaction, claim.id).await?;
         let save_state_sql = format!(
             "UPDATE deployment_updates u SET state = 'executing_workflow', former_blueprint_row_id = d.blueprint_row_id,
+                old_blueprint_id = (SELECT id FROM blueprints WHERE row_id = d.blueprint_row_id), old_inputs = d.inputs,
                 after = $2, difference = $3, plan = $4, steps = $5, node_instances = $6, before = jsonb_build_object(
                     'deployment', to_jsonb(d),
                     'nodes', (SELECT jsonb_agg(to_jsonb(n)) FROM nodes n WHERE n.deployment_row_id = d.row_id),
@@ -331,6 +334,28 @@ impl Store {
         }
         transaction.commit().await
     }
+}
+
+/// Rejects an update that has not started, if it would undo another update that its user has not seen. That is a
+/// resumed update whose deployment has changed, or a queued one that was to keep a blueprint which has been replaced.
+/// An update in a group is checked only when its turn comes, so that the other members can still be resumed.
+pub(crate) async fn reject_outdated_update(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
+    let sql = "SELECT u.id, d.id FROM deployment_updates u
+        JOIN executions e ON e.id = u.execution_id
+        JOIN deployments d ON d.row_id = u.deployment_row_id
+        JOIN blueprints b ON b.row_id = d.blueprint_row_id
+        WHERE u.execution_id = $1 AND u.state = 'updating' AND e.status <> 'queued' AND CASE
+            WHEN e.resume THEN b.id <> u.old_blueprint_id OR d.inputs <> u.old_inputs
+            ELSE b.id <> u.old_blueprint_id AND u.new_blueprint_id = u.old_blueprint_id END";
+    let Some(row) = transaction.read_opt(sql, &[&id.0]).await? else {
+        return Ok(());
+    };
+    let update: String = row.get(0);
+    let deployment: String = row.get(1);
+    Err(StoreError::Conflict(format!(
+        "Cannot run update {update}: the blueprint or the inputs of deployment {deployment} have changed since it was \
+         requested, and it could undo that change. Start a new update instead"
+    )))
 }
 
 type Parameters<'p> = &'p [&'p (dyn tokio_postgres::types::ToSql + Sync)];

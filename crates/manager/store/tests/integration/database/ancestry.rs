@@ -51,35 +51,8 @@ async fn a_rollback_omits_a_former_parent_that_has_become_a_child() {
     let server = TestDatabase::create().await;
     let store = store_with_three_deployments(&server).await;
     set_parents(&store, "dep", &["second", "third"]).await.unwrap();
-    let start = UpdateStart {
-        planned: PlannedChanges {
-            plan: json!({}),
-            steps: json!([]),
-            node_instances: json!({}),
-        },
-        difference: json!({}),
-        sections: json!({
-            "inputs": {}, "outputs": {}, "capabilities": {}, "workflows": {}, "groups": {}, "scaling_groups": {},
-            "resource_tags": {}, "runtime_only_evaluation": false,
-        }),
-        nodes: Vec::new(),
-        added: Vec::new(),
-        relationships: Vec::new(),
-        dependencies: Vec::new(),
-        end: UpdateEnd::default(),
-    };
-    let update = NewUpdate {
-        id: "update".into(),
-        deployment: proofs::object(TENANT, "dep"),
-        old_blueprint: "bp".into(),
-        new_blueprint: "bp".into(),
-        old_inputs: json!({}),
-        new_inputs: json!({}),
-        runtime_only_evaluation: false,
-        side_effects: conclave_store::SideEffects::default(),
-        plugins_update: None,
-        planned: start.planned.clone(),
-    };
+    let start = empty_update_start();
+    let update = new_update(&start);
     let id = ExecutionId(Uuid::now_v7());
     store.update_create(&update, Some(&new_execution(id))).await.unwrap();
     let claim = store.execution_claim(id, 0, "node1", "hash").await.unwrap().unwrap();

@@ -1,0 +1,36 @@
+//! Updates whose deployment has changed between their request and their start.
+
+use super::*;
+
+/// Starts an update that was requested for the blueprint `earlier`, although the deployment has `bp` by now.
+async fn start_late(store: &Store, new_blueprint: &str) -> Result<(), StoreError> {
+    let start = empty_update_start();
+    let update = NewUpdate {
+        id: format!("to-{new_blueprint}"),
+        old_blueprint: "earlier".into(),
+        new_blueprint: new_blueprint.into(),
+        ..new_update(&start)
+    };
+    let id = ExecutionId(Uuid::now_v7());
+    store.update_create(&update, Some(&new_execution(id))).await.unwrap();
+    let claim = store.execution_claim(id, 0, "node1", "hash").await.unwrap().unwrap();
+    let started = store.update_start(&claim, &start).await;
+    store
+        .execution_finish(&claim, ExecutionStatus::Failed, None, &[])
+        .await
+        .unwrap();
+    started
+}
+
+#[tokio::test]
+async fn a_queued_update_does_not_bring_back_a_replaced_blueprint() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    create_deployment(&store).await;
+    let error = start_late(&store, "earlier").await.unwrap_err();
+    assert!(error.to_string().contains("Start a new update"), "{error}");
+
+    start_late(&store, "bp").await.unwrap();
+    let update: Value = store.resource_get(Resource::UPDATES, &scope(), "to-bp").await.unwrap();
+    assert_eq!(update["old_blueprint_id"], "bp");
+}
