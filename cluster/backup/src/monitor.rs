@@ -177,15 +177,13 @@ impl Monitor {
         }
         self.store_idle_period(repository, system_id, wal, term).await;
         let lacks_keys = (self.options.lacks_keys)().await?;
+        let state = self.state.borrow().clone();
         let coverage = Coverage {
             inventory: &contents.inventory,
             history: &history,
             wal_until: wal.archived_until,
-            state_until: if lacks_keys {
-                Lsn(0)
-            } else {
-                self.state.borrow().complete_until
-            },
+            state_until: if lacks_keys { Lsn(0) } else { state.complete_until },
+            state_exact_since: state.exact_since,
         };
         status.gap = coverage.gap();
         status.needs_backup = status.gap.is_some();

@@ -2,6 +2,7 @@
 
 use conclave_cluster_state::backup::RecoveryPoint;
 use conclave_cluster_state::database::Lsn;
+use jiff::Timestamp;
 
 use crate::Manifest;
 use crate::plan::Inventory;
@@ -19,6 +20,8 @@ pub(crate) struct Coverage<'a> {
     pub(crate) wal_until: Lsn,
     /// The position up to which the files and keys are completely archived.
     pub(crate) state_until: Lsn,
+    /// A restore to an earlier time could bring back files and keys that had been deleted long before.
+    pub(crate) state_exact_since: Timestamp,
 }
 
 impl Coverage<'_> {
@@ -51,7 +54,8 @@ impl Coverage<'_> {
 
     fn reaches(&self, point: RecoveryPoint) -> bool {
         let follows = |backup: &Manifest| backup.ended_at <= point.time && point.lsn <= self.contiguous_until(backup);
-        point.lsn <= self.state_until && self.backups().pop().is_some_and(follows)
+        let has_state = self.state_exact_since <= point.time && point.lsn <= self.state_until;
+        has_state && self.backups().pop().is_some_and(follows)
     }
 
     /// Returns whether a point that was reached earlier still is. Its files were archived then.
@@ -114,6 +118,7 @@ mod tests {
             lost in prop::collection::btree_set(1..20u64, 0..3),
             wal_until in 1..22u64,
             state_until in 1..22u64,
+            first_sample in 0..22u64,
         ) {
             let history = History::parse(2, &format!("1\t{}\tpromoted\n", lsn(8, 9)));
             let manifest = |number: &u64| {
@@ -132,12 +137,14 @@ mod tests {
                 history: &history,
                 wal_until: lsn(wal_until, 0),
                 state_until: lsn(state_until, 0),
+                state_exact_since: point(first_sample).time,
             };
             let mut candidates = Candidates::default();
             (1..22).for_each(|number| candidates.push(point(number)));
 
             let first = backups.last().copied().unwrap_or(u64::MAX);
             let expected = (first..wal_until.min(state_until)).take_while(|number| !lost.contains(number)).last();
+            let expected = expected.filter(|number| *number >= first_sample);
             let latest = candidates.latest(&coverage, None);
             prop_assert_eq!(latest, expected.map(point));
             prop_assert_eq!(coverage.gap().is_some(), lost.iter().any(|number| (first..wal_until).contains(number)));
@@ -164,6 +171,7 @@ mod tests {
                 history: &history,
                 wal_until: lsn(7, 0),
                 state_until: Lsn(0),
+                state_exact_since: point(6).time,
             };
             Candidates::default().latest(&coverage, Some(point(5)))
         };

@@ -30,6 +30,8 @@ pub(crate) struct StateStatus {
     pub(crate) complete_until: Lsn,
     /// Every change before this time is archived, with the contents of its files.
     pub(crate) complete_at: Option<jiff::Timestamp>,
+    /// The archive may not know the times of earlier changes, for example because their primary has crashed.
+    pub(crate) exact_since: jiff::Timestamp,
     /// An operator has deleted the archive before this position, so that WAL is no longer needed.
     pub(crate) discarded_until: Lsn,
 }

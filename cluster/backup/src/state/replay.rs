@@ -43,6 +43,18 @@ impl Snapshot {
         }
     }
 
+    /// Returns whether a full record ends after the restore point, and has changes that no earlier record has. Each of
+    /// them may have happened on either side of that point.
+    pub(super) fn is_uncertain_before(&self, full: &Change, point: RestorePoint) -> bool {
+        if point.includes(full.until) {
+            return false;
+        }
+        let mut later = Self::default();
+        update(&mut later.files, full.files.clone(), true);
+        update(&mut later.keys, full.keys.clone(), true);
+        later != *self
+    }
+
     /// Returns the regular files.
     pub fn files(&self) -> impl Iterator<Item = (FilePath, FileEntry)> {
         self.files
@@ -269,6 +281,25 @@ mod tests {
         }
         let paths = state.files().live().keys().map(ToString::to_string);
         assert_eq!(Vec::from_iter(paths), ["area", "area/0000"]);
+    }
+
+    #[test]
+    fn a_restore_is_uncertain_only_before_a_full_record_with_unrecorded_changes() {
+        let empty = ClusterState::default();
+        let archived = with_entry(&empty, 0, Some("old"));
+        let full = |state: &ClusterState, lsn| Change::between(&empty, state, at(lsn), at(lsn));
+        let point = RestorePoint {
+            lsn: Lsn(15),
+            time: None,
+        };
+        let mut snapshot = Snapshot::default();
+        snapshot.apply(full(&archived, 10), true, point);
+        assert!(!snapshot.is_uncertain_before(&full(&archived, 20), point));
+        for value in [None, Some("new")] {
+            let changed = with_entry(&archived, 0, value);
+            assert!(snapshot.is_uncertain_before(&full(&changed, 20), point));
+            assert!(!snapshot.is_uncertain_before(&full(&changed, 15), point));
+        }
     }
 
     proptest! {

@@ -7,6 +7,7 @@ use conclave_cluster_state::database::Lsn;
 use conclave_cluster_state::files::{ContentHash, FilePath};
 use conclave_filesync::StoppedChunkStore;
 use futures::future::BoxFuture;
+use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use super::chunks::{Visitor, walk};
@@ -25,6 +26,8 @@ pub struct ArchivedState {
     pub snapshot: Snapshot,
     /// End of the file archive, if it ends before the database's restore point.
     pub ends_early_at: Option<Lsn>,
+    /// The time at which archiving resumed, if the restore point lies in an interruption in which the state changed.
+    pub uncertain_until: Option<Timestamp>,
 }
 
 /// Returns the state at a restore point on a timeline, or `None` if files were not being archived yet at that time.
@@ -49,8 +52,12 @@ pub async fn state_at(
         return Ok(None);
     };
     let mut snapshot = Snapshot::default();
+    let mut uncertain_until = None;
     for (name, point) in &selection.records {
         for change in repository.record(system_id, name).await? {
+            if name.is_full && snapshot.is_uncertain_before(&change, *point) {
+                uncertain_until = Some(change.until.time);
+            }
             snapshot.apply(change, name.is_full, *point);
         }
     }
@@ -59,6 +66,7 @@ pub async fn state_at(
     Ok(Some(ArchivedState {
         snapshot,
         ends_early_at,
+        uncertain_until,
     }))
 }
 

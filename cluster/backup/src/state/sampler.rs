@@ -10,6 +10,7 @@ use conclave_cluster_state::settings::{DATABASE_TOKEN, is_backup_status};
 use conclave_consensus::{Consensus, ConsensusError};
 use conclave_filesync::FileSync;
 use imbl::ordmap::DiffItem;
+use jiff::Timestamp;
 use tokio::sync::watch;
 
 use super::position_source::PositionSource;
@@ -41,12 +42,15 @@ pub(super) struct Queue {
     pub(super) samples: Vec<Sample>,
     /// Every change before this position has been sampled.
     pub(super) complete_until: Option<Position>,
+    /// The end of the first sample, or of the last merged one. The times of earlier changes are not known.
+    pub(super) exact_since: Option<Timestamp>,
 }
 
 impl Queue {
     /// Replaces the samples by one, so that files which have been deleted meanwhile are never uploaded.
     pub(super) fn merge_all(&mut self) {
         if let Some((first, last)) = self.samples.first().zip(self.samples.last()) {
+            self.exact_since = Some(last.until.time);
             self.samples = vec![Sample {
                 after: first.after,
                 ..last.clone()
@@ -63,8 +67,20 @@ impl Queue {
                 })
             };
             self.samples = self.samples.chunks(2).filter_map(merge).collect();
+            self.exact_since = None;
         }
+        self.exact_since.get_or_insert(sample.until.time);
         self.samples.push(sample);
+    }
+
+    /// Records a read of the state that began at `before`, with its sample if the state had changed.
+    fn record_read(&mut self, before: Position, sample: Option<Sample>) {
+        // The clock may have been set back.
+        self.exact_since = self.exact_since.map(|time| time.min(before.time));
+        self.complete_until = Some(before);
+        if let Some(sample) = sample {
+            self.push(sample);
+        }
     }
 }
 
@@ -145,10 +161,7 @@ pub(super) async fn run(
                 _pin: pin,
             });
         }
-        queue.send_modify(|queue| {
-            sample.into_iter().for_each(|sample| queue.push(sample));
-            queue.complete_until = Some(before);
-        });
+        queue.send_modify(|queue| queue.record_read(before, sample));
         tokio::time::sleep(INTERVAL_MIN).await;
         let changed = async { local.wait_for(|local| differ(&state, local)).await.is_ok() };
         tokio::select! {
@@ -157,5 +170,45 @@ pub(super) async fn run(
             () = tokio::time::sleep(INTERVAL_MAX - INTERVAL_MIN) => {}
         }
         last = Some((before, state));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(second: usize) -> Position {
+        let time = Timestamp::from_second(second.try_into().unwrap()).unwrap();
+        Position { lsn: Lsn(0), time }
+    }
+
+    /// Records a changed state, whose read takes a second.
+    fn record_change(queue: &mut Queue, second: usize) {
+        let sample = Sample {
+            after: at(second),
+            until: at(second + 1),
+            state: Arc::default(),
+            _pin: Arc::default(),
+        };
+        queue.record_read(at(second), Some(sample));
+    }
+
+    #[test]
+    fn changes_have_exact_times_only_after_the_first_sample_and_every_merge() {
+        let mut queue = Queue::default();
+        record_change(&mut queue, 10);
+        record_change(&mut queue, 20);
+        assert_eq!(queue.exact_since, Some(at(11).time));
+
+        queue.merge_all();
+        assert_eq!(queue.exact_since, Some(at(21).time));
+
+        for number in 0..SAMPLES_MAX {
+            record_change(&mut queue, 30 + number);
+        }
+        assert_eq!(queue.exact_since, Some(at(30 + SAMPLES_MAX).time));
+
+        queue.record_read(at(5), None);
+        assert_eq!(queue.exact_since, Some(at(5).time), "the clock was set back");
     }
 }

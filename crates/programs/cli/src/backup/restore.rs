@@ -343,6 +343,7 @@ async fn restore_with_database(command: RestoreCommand, config: NodeConfig) -> R
         "abandoned_timelines": source.abandoned_timelines(),
         "files": files.restored, "missing_files": missing,
         "files_end_at": files.ends_early_at.map(|end| end.to_string()),
+        "files_uncertain_until": files.uncertain_until,
         "undecryptable_values": prepared.lost_values, "skipped_keys": skipped_keys,
     });
     let mut lines = report(&command, &source, &prepared);
@@ -357,7 +358,7 @@ async fn restore_with_database(command: RestoreCommand, config: NodeConfig) -> R
     if !recovered.removed_nodes.is_empty() {
         lines.push(format!(
             "this node is now a single-node cluster; {} must never start again with their old data: wipe them and \
-             join them again",
+             join them again. Clients of the Consul API will need the new `conclave consul token`",
             recovered.removed_nodes.join(", ")
         ));
     }
@@ -439,6 +440,12 @@ fn report(command: &RestoreCommand, source: &RestoreSource, prepared: &Prepared)
                 .to_owned()
         }
     });
+    if let Some(time) = files.uncertain_until {
+        lines.push(format!(
+            "warning: archiving was interrupted from before this point until {time:.3}. Files and Consul keys that \
+             changed meanwhile have their values of that time, and those that were deleted meanwhile are back"
+        ));
+    }
     if !files.missing.is_empty() {
         lines.push(format!("warning: {}", describe_missing_files(&files.missing)));
     }

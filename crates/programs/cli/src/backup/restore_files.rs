@@ -19,6 +19,7 @@ pub(super) struct RestoredFiles {
     pub(super) restored: Option<usize>,
     pub(super) missing: Vec<FilePath>,
     pub(super) ends_early_at: Option<Lsn>,
+    pub(super) uncertain_until: Option<jiff::Timestamp>,
 }
 
 fn is_pack(path: &FilePath) -> bool {
@@ -45,6 +46,7 @@ impl RestoreCommand {
         let Some(ArchivedState {
             mut snapshot,
             ends_early_at,
+            uncertain_until,
         }) = archived
         else {
             return Ok(RestoredFiles::default());
@@ -92,6 +94,7 @@ impl RestoreCommand {
             restored,
             missing,
             ends_early_at,
+            uncertain_until,
         })
     }
 }
