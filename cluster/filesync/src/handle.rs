@@ -410,7 +410,7 @@ impl FileSync {
             .rfind(|past| version.is_none_or(|version| past.version == version));
         let past = past.ok_or_else(|| match version {
             Some(version) => FileSyncError::NotFound(format!("{file_path} of version {version}")),
-            None => FileSyncError::NotFound(format!("a previous version of {file_path}")),
+            None => FileSyncError::NotFound(format!("{file_path} in a previous version")),
         })?;
         // The reader's lease keeps the chunks if the version is released before the commit.
         let _reader = match past.entry.file() {

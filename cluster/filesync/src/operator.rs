@@ -5,7 +5,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_cluster_state::files::{ContentHash, Entry, Expected, FilePath, Modified};
+use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::files::{ContentHash, Entry, Expected, FilePath, Modified, PreviousVersion};
 use conclave_net::{NodeIdentity, PeerConnector};
 use conclave_proto::files as proto;
 use conclave_proto::files::contents_client::ContentsClient;
@@ -22,9 +23,10 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::chunk::hash_of;
 use crate::copies::{CheckMode, ChunkSource, summarize_files};
 use crate::handle::{FileSync, Listing};
+use crate::space::is_retained;
 use crate::status::{FilesDetails, ScrubReport};
 use crate::transfer::{MESSAGE_BYTES_MAX, MembershipCheck};
-use crate::{FileSyncError, NewFile, SpaceAction, SpaceReport, parse_path};
+use crate::{FileSyncError, NewFile, SpaceAction, SpaceReport, parse_path, run_blocking};
 
 /// Timeout for requests that the node serves from memory.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -87,6 +89,26 @@ impl EntryInfo {
         }
         info
     }
+
+    fn previous(path: &FilePath, past: &PreviousVersion) -> Self {
+        Self::of(path, &past.entry, past.version, Some(past.until))
+    }
+}
+
+/// Returns the retained versions of the deleted files below a directory, which may have been deleted too.
+fn deleted_below(state: &ClusterState, directory: &FilePath) -> Vec<EntryInfo> {
+    let manifest = state.files();
+    if manifest.get(directory).is_some_and(|live| !live.entry.is_directory()) {
+        return Vec::new();
+    }
+    let mut deleted = Vec::new();
+    for (path, past) in manifest.all_previous_versions() {
+        let is_below = path != directory && path.is_within(directory);
+        if is_below && manifest.get(path).is_none() && is_retained(state, path, past) {
+            deleted.push(EntryInfo::previous(path, past));
+        }
+    }
+    deleted
 }
 
 pub(crate) struct OperatorService {
@@ -188,10 +210,10 @@ impl Operator for OperatorService {
         let file_path = parse_path(&path)?;
         let namespace = self.files.namespace();
         let past = namespace.versions(&file_path).await?;
-        let mut infos: Vec<EntryInfo> = past
-            .iter()
-            .map(|past| EntryInfo::of(&file_path, &past.entry, past.version, Some(past.until)))
-            .collect();
+        let state = self.files.consensus().state().borrow().clone();
+        let directory = file_path.clone();
+        let mut infos = run_blocking(move || Ok(deleted_below(&state, &directory))).await?;
+        infos.extend(past.iter().map(|past| EntryInfo::previous(&file_path, past)));
         infos.extend(
             namespace
                 .entry(&file_path)
@@ -411,7 +433,7 @@ impl FilesClient {
         self.call(READ_TIMEOUT, client.list(proto::PathRequest { path })).await
     }
 
-    /// Returns the versions of a path, with the current one last.
+    /// Returns the versions of a path, with the current one last. Those of a directory include its deleted files.
     ///
     /// # Errors
     /// [`FileSyncError::Remote`] if the path has no versions.

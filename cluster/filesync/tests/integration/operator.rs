@@ -1,4 +1,4 @@
-//! Tests the client of `conclave files` against a node whose tree is large and slow.
+//! Tests the client of `conclave files`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,4 +113,26 @@ fn every_file_command_works_on_a_large_tree() {
 fn every_file_command_waits_for_a_slow_node() {
     // A node waits up to 10 s for a commit, and as long again for its disk.
     check_every_command(Duration::from_secs(20));
+}
+
+#[test]
+fn versions_of_a_directory_name_its_deleted_files() {
+    let cluster = Cluster::with_nodes(1);
+    cluster.wait_until_converged();
+    let node = &cluster.nodes[0];
+    for path in ["site/a/deleted", "site/edited", "site/edited", "site-2/other"] {
+        node.put(&format!("global-resources/{path}"), node.version().to_string());
+    }
+    let remove = |path| node.block_on(node.files().remove(format!("global-resources/{path}")));
+    let versions = || {
+        let directory = FilePath::new("global-resources/site").unwrap();
+        let entries = node.block_on(node.client().versions(&directory)).unwrap();
+        let paths = entries.iter().map(|entry| entry.path.to_string());
+        Vec::from_iter(paths.map(|path| path.replace("global-resources/", "")))
+    };
+    remove("site-2").unwrap();
+    remove("site/a").unwrap();
+    assert_eq!(versions(), ["site/a/deleted", "site"]);
+    remove("site").unwrap();
+    assert_eq!(versions(), ["site/a/deleted", "site/edited", "site/edited"]);
 }

@@ -66,11 +66,11 @@ pub(crate) enum FilesCommand {
         node: NodeArgs,
         /// Path in the resource directory.
         path: String,
-        /// Fail unless the path has this version.
+        /// Fail unless the path has this version. A directory's version does not cover the files in it.
         #[arg(long)]
         expect: Option<u64>,
     },
-    /// List the versions of a file, with the current one last.
+    /// List the versions of a file, with the current one last, or the deleted files of a resource directory.
     Versions {
         #[command(flatten)]
         node: NodeArgs,
@@ -120,7 +120,7 @@ pub(crate) async fn run(command: FilesCommand) -> Result<ExitCode> {
             let path = path.map(|path| parse(&path)).transpose()?;
             let path = path.as_ref().map_or(b"".as_slice(), |path| path.as_bytes());
             let listed = connect(&node)?.list(path).await?;
-            node.print_result(&json!({ "entries": listed }), &format_table(&listed, false));
+            node.print_result(&json!({ "entries": listed }), &format_table(&listed, None));
         }
         FilesCommand::Cat { node, path, version } => {
             if node.is_json() {
@@ -141,8 +141,9 @@ pub(crate) async fn run(command: FilesCommand) -> Result<ExitCode> {
             print_change(&node, &path, "removed", version);
         }
         FilesCommand::Versions { node, path } => {
-            let versions = connect(&node)?.versions(&parse(&path)?).await?;
-            node.print_result(&json!({ "versions": versions }), &format_table(&versions, true));
+            let path = parse(&path)?;
+            let versions = connect(&node)?.versions(&path).await?;
+            node.print_result(&json!({ "versions": versions }), &format_table(&versions, Some(&path)));
         }
         FilesCommand::Restore { node, path, version } => {
             let version = connect(&node)?.restore(&parse(&path)?, version).await?;
@@ -281,7 +282,8 @@ async fn scrub(node: &NodeArgs) -> Result<ExitCode> {
     })
 }
 
-fn format_table(entries: &[EntryInfo], versions: bool) -> String {
+/// Formats a listing, or the versions of a path.
+fn format_table(entries: &[EntryInfo], versions_of: Option<&FilePath>) -> String {
     let mut lines = vec![format!(
         "{:<10} {:>10} {:<5} {:>12} {:<16} {}",
         "KIND",
@@ -289,17 +291,18 @@ fn format_table(entries: &[EntryInfo], versions: bool) -> String {
         "MODE",
         "SIZE",
         "CONTENT",
-        if versions { "REPLACED BY" } else { "PATH" }
+        if versions_of.is_some() { "REPLACED BY" } else { "PATH" }
     )];
     lines.extend(entries.iter().map(|entry| {
         let size = entry.size.map_or_else(|| "-".to_owned(), |size| size.to_string());
         let content = entry.content.map(|content| content.to_string());
         let content = content.map_or_else(|| "-".to_owned(), |content| content[..16].to_owned());
-        let last = match (versions, entry.until, &entry.target) {
-            (true, Some(until), _) => until.to_string(),
-            (true, None, _) => "(current)".to_owned(),
-            (false, _, Some(target)) => format!("{} -> {target}", entry.path),
-            (false, _, None) => entry.path.to_string(),
+        let last = match (versions_of, entry.until, &entry.target) {
+            (Some(path), Some(until), _) if *path != entry.path => format!("{until} (deleted) {}", entry.path),
+            (Some(_), Some(until), _) => until.to_string(),
+            (Some(_), None, _) => "(current)".to_owned(),
+            (None, _, Some(target)) => format!("{} -> {target}", entry.path),
+            (None, _, None) => entry.path.to_string(),
         };
         let mode = entry.mode.as_deref().unwrap_or("-");
         format!(

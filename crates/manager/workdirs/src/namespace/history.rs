@@ -109,7 +109,7 @@ impl ResourceTree {
             None => self.versions(path).await?.pop().map(|past| past.version),
             given => given,
         };
-        let version = version.ok_or_else(|| FileSyncError::NotFound(format!("a previous version of {path}")))?;
+        let version = version.ok_or_else(|| FileSyncError::NotFound(format!("{path} in a previous version")))?;
         let entry = self.entry_in_version(path, version).await?.entry;
         let restore = move |storage: &Storage| {
             // The content is stored again, because a garbage collection may be deleting the old version.
