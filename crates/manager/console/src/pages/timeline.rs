@@ -86,7 +86,9 @@ pub(super) fn render_timeline(
         let instance = parameters.instance;
         let operation = parameters.operation;
         let operation = if operation.is_empty() { &attempt.name } else { operation };
-        let index = *row_indexes.entry((instance, operation)).or_insert_with(|| {
+        // An update's rollback runs the same operations in another graph, which does not make up for their failure.
+        let key = (attempt.tasks_graph_id, instance, operation);
+        let index = *row_indexes.entry(key).or_insert_with(|| {
             lines.push(TimelineRow {
                 instance,
                 operation,
@@ -183,5 +185,34 @@ fn render_bars(line: &TimelineRow<'_>, is_critical: bool, started: Timestamp, en
             }
             @if !error.is_empty() { title { (conclave_model::without_escape_codes(error)) } }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn attempt(graph: u8, state: &str) -> Operation {
+        let id = format!("00000000-0000-0000-0000-{graph:012}");
+        let attempt = json!({
+            "id": id, "name": "", "type": OPERATION_TYPE, "state": state, "tasks_graph_id": id, "tenant_name": "a",
+            "attempt": 1, "created_at": "2026-01-01T00:00:00Z", "dependencies": [],
+            "parameters": {"instance": "db_1", "operation": "update"},
+        });
+        serde_json::from_value(attempt).unwrap()
+    }
+
+    fn row_count(attempts: &[Operation]) -> usize {
+        let time = Timestamp::UNIX_EPOCH;
+        let html = render_timeline(attempts, &HashSet::new(), time, time).into_string();
+        html.matches("<li>").count()
+    }
+
+    #[test]
+    fn a_retry_shares_the_row_of_a_failed_operation_but_a_rollback_does_not() {
+        assert_eq!(row_count(&[attempt(1, "failed"), attempt(1, "succeeded")]), 1);
+        assert_eq!(row_count(&[attempt(1, "failed"), attempt(2, "succeeded")]), 2);
     }
 }
