@@ -111,6 +111,14 @@ async fn update_is_previewed_before_it_is_applied() {
         "1 instance to remove, 3 instances to reinstall, 1 instance to add",
     );
     browser.screenshot("update");
+    let overflow = browser.run(
+        "return await page.locator('#changes .scroll').evaluate(table => {
+            for (const cell of table.querySelectorAll('td:not(:first-child)')) cell.append('x'.repeat(80));
+            return table.scrollWidth - table.clientWidth;
+        })",
+        &[],
+    );
+    assert_eq!(overflow, 0, "long names and values must not hide the new values");
     estate.assert_no_findings();
     assert_eq!(estate.api.get("/deployments/eu").await["blueprint_id"], "shop-2.4");
 

@@ -83,9 +83,9 @@ pub(super) fn render_changes(preview: &Preview, deployment: &Deployment) -> Mark
                         StepAction::Modify => "Modified",
                     }
                 }
-                td { (change.name) }
+                td.name { (change.name) }
                 @for value in [&change.old, &change.new] {
-                    td { @if value.is_null() { span.dim { "–" } } @else { (render_value(value)) } }
+                    td.name { @if value.is_null() { span.dim { "–" } } @else { (render_value(value)) } }
                 }
             } } }
         } }
