@@ -153,6 +153,7 @@ async fn nodes_can_be_removed_or_leave() {
     assert!(unknown_node.contains("node1, node2, node3"), "{unknown_node}");
     let primary = cluster_command(&test, 2, &["remove", "node1"]).unwrap_err();
     assert!(primary.contains("set-active"), "{primary}");
+    assert!(primary.contains("cannot remove node1"), "{primary}");
     // When the active node leaves, another node takes over first.
     let kept = test.cluster.node(1).data_dir.join("postgres/uncertain-writes");
     std::fs::create_dir(&kept).unwrap();

@@ -11,7 +11,8 @@ use conclave_cluster_state::settings::{ADMIN_PASSWORD_HASH, CLUSTER_VERSION, EXT
 use conclave_cluster_state::{Command, request_client_facing_ca};
 use conclave_config::{Host, NodeConfig, Ports};
 use conclave_consensus::{
-    BootstrapOptions, BootstrappedCluster, DataLoss, JoinOptions, bootstrap_cluster_with_key, identity_dir,
+    BootstrapOptions, BootstrappedCluster, ConsensusError, DataLoss, JoinOptions, bootstrap_cluster_with_key,
+    identity_dir,
 };
 use conclave_net::NodeIdentity;
 use conclave_node::ExternalConnection;
@@ -192,7 +193,12 @@ pub(super) async fn remove(node: &NodeArgs, name: &str, accepts_data_loss: bool)
     } else {
         DataLoss::Refuse
     };
-    let warning = admin.remove(other, data_loss).await?.warning(usize::MAX);
+    let local_data = match admin.remove(other, data_loss).await {
+        // A rejection names the node only by its ID.
+        Err(ConsensusError::Rejected(reason)) => bail!("cannot remove {name} (ID {}): {reason}", other.id),
+        removed => removed?,
+    };
+    let warning = local_data.warning(usize::MAX);
     let mut text = format!("{name} has been removed from the cluster; its certificate is no longer accepted");
     if let Some(warning) = &warning {
         text += &format!("\nwarning: {warning}");
