@@ -1,6 +1,7 @@
 //! Tests the parent labels of deployments.
 
 use super::clock::connect;
+use super::outdated_updates::{empty_update_start, new_update};
 use super::*;
 
 async fn set_parents(store: &Store, id: &str, parents: &[&str]) -> Result<(), StoreError> {

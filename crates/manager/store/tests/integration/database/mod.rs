@@ -130,41 +130,6 @@ fn new_execution(id: ExecutionId) -> NewExecution {
     }
 }
 
-fn empty_update_start() -> UpdateStart {
-    UpdateStart {
-        planned: PlannedChanges {
-            plan: json!({}),
-            steps: json!([]),
-            node_instances: json!({}),
-        },
-        difference: json!({}),
-        sections: json!({
-            "inputs": {}, "outputs": {}, "capabilities": {}, "workflows": {}, "groups": {}, "scaling_groups": {},
-            "resource_tags": {}, "runtime_only_evaluation": false,
-        }),
-        nodes: Vec::new(),
-        added: Vec::new(),
-        relationships: Vec::new(),
-        dependencies: Vec::new(),
-        end: UpdateEnd::default(),
-    }
-}
-
-fn new_update(start: &UpdateStart) -> NewUpdate {
-    NewUpdate {
-        id: "update".into(),
-        deployment: proofs::object(TENANT, "dep"),
-        old_blueprint: "bp".into(),
-        new_blueprint: "bp".into(),
-        old_inputs: json!({}),
-        new_inputs: json!({}),
-        runtime_only_evaluation: false,
-        side_effects: conclave_store::SideEffects::default(),
-        plugins_update: None,
-        planned: start.planned.clone(),
-    }
-}
-
 fn event(execution_id: ExecutionId, text: &str) -> EventRecord {
     let kind = EventKind::Event {
         event_type: "workflow_started".into(),

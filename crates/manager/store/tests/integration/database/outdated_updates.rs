@@ -2,6 +2,41 @@
 
 use super::*;
 
+pub(super) fn empty_update_start() -> UpdateStart {
+    UpdateStart {
+        planned: PlannedChanges {
+            plan: json!({}),
+            steps: json!([]),
+            node_instances: json!({}),
+        },
+        difference: json!({}),
+        sections: json!({
+            "inputs": {}, "outputs": {}, "capabilities": {}, "workflows": {}, "groups": {}, "scaling_groups": {},
+            "resource_tags": {}, "runtime_only_evaluation": false,
+        }),
+        nodes: Vec::new(),
+        added: Vec::new(),
+        relationships: Vec::new(),
+        dependencies: Vec::new(),
+        end: UpdateEnd::default(),
+    }
+}
+
+pub(super) fn new_update(start: &UpdateStart) -> NewUpdate {
+    NewUpdate {
+        id: "update".into(),
+        deployment: proofs::object(TENANT, "dep"),
+        old_blueprint: "bp".into(),
+        new_blueprint: "bp".into(),
+        old_inputs: json!({}),
+        new_inputs: json!({}),
+        runtime_only_evaluation: false,
+        side_effects: conclave_store::SideEffects::default(),
+        plugins_update: None,
+        planned: start.planned.clone(),
+    }
+}
+
 /// Starts an update that was requested for the blueprint `earlier`, although the deployment has `bp` by now.
 async fn start_late(store: &Store, new_blueprint: &str) -> Result<(), StoreError> {
     let start = empty_update_start();
