@@ -105,7 +105,12 @@ fn an_ipv6_virtual_ip_needs_a_quorum_and_yields_to_another_machine() {
 
         bed.hosts
             .ip(STRANGER, &format!("address add {}/64 dev eth1 nodad", bed.address));
+        // A node trusts its last probe for two seconds, so the quorum returns only after the next probe.
+        bed.test.wait_for_cause(holder, "virtual_ip_conflict").await;
         bed.hosts.heal();
+        let client = bed.test.client(holder);
+        let has_written = async || testbed::write(&client, "healed").await.then_some(());
+        bed.wait_for("the return of the quorum", has_written).await;
         bed.test.wait_for_cause(holder, "virtual_ip_conflict").await;
         assert!(bed.hosts_with_address().is_empty());
         bed.hosts
