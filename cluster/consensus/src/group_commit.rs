@@ -12,6 +12,7 @@ use conclave_runtime::{Shutdown, Tasks};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::errors::ClientWriteError;
+use openraft::raft::WriteOption;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -89,7 +90,7 @@ async fn commit(raft: Raft, batch: Vec<QueuedProposal>) {
     let (proposals, mut replies): (Vec<_>, VecDeque<_>) =
         batch.into_iter().map(|queued| (queued.proposal, queued.reply)).unzip();
     let mut failure = "Raft returned no result".to_owned();
-    match raft.client_write_many(proposals).await {
+    match raft.client_write_many(proposals, WriteOption::default()).await {
         Ok(mut results) => {
             while let Some(result) = results.next().await {
                 let outcome = match result {

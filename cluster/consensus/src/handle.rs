@@ -20,13 +20,13 @@ use crate::ConsensusError;
 use crate::encoding::EncodedProposal;
 use crate::group_commit::GroupCommit;
 use crate::guard::{Guard, Participation, Refusal};
+use crate::leader_contact::LastLeaderContact;
 use crate::leader_watch::UnreachableLeader;
 use crate::lost_entries::KeptLogs;
 use crate::peers::{Peer, Peers};
 use crate::proposal_stream::ProposalStream;
 use crate::rpc::{CALL_TIMEOUT, ProposeOutcome};
 use crate::state_machine::Raft;
-use crate::tick_scheduler::LastLeaderContact;
 use crate::timings::Timings;
 use crate::types::ServerMetrics;
 

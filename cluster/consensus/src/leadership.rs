@@ -11,9 +11,9 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::sync::watch;
 
 use crate::handle::Leadership;
+use crate::leader_contact::LastLeaderContact;
 use crate::member::MAX_TASK_AGE;
 use crate::state_machine::Raft;
-use crate::tick_scheduler::LastLeaderContact;
 use crate::types::{Group, ServerMetrics};
 
 /// A node that has had no contact with its leader (or, as the leader, with a majority) for this long reports that it

@@ -30,6 +30,7 @@ mod incarnation;
 mod irreversible;
 mod join_key;
 mod key_generations;
+mod leader_contact;
 mod leader_watch;
 mod leadership;
 mod log_store;
@@ -57,9 +58,9 @@ mod startup;
 mod state_log;
 mod state_machine;
 mod switchover;
-mod tick_scheduler;
 mod timings;
 mod types;
+mod vote_message;
 mod wire;
 
 pub use addresses::set_addresses;

@@ -15,6 +15,7 @@ use crate::compaction::{self, CompactionPolicy};
 use crate::group_commit::GroupCommit;
 use crate::guard::{Guard, prober, term_skips};
 use crate::handle::{Leadership, ReportSource, StampSource};
+use crate::leader_contact::LastLeaderContact;
 use crate::leader_watch::LeaderWatch;
 use crate::log_store::LogStore;
 use crate::lost_entries::KeptLogs;
@@ -23,7 +24,6 @@ use crate::offload::Offload;
 use crate::peers::Peers;
 use crate::snapshot::{SnapshotFile, SnapshotStore};
 use crate::state_machine::{Raft, StateMachine};
-use crate::tick_scheduler::{self, LastLeaderContact, TickSchedule};
 use crate::timings::Timings;
 use crate::types::{Group, SnapshotMeta};
 use crate::{Consensus, ConsensusError, leadership, stalled_leader};
@@ -42,7 +42,6 @@ pub(crate) struct Storage {
 pub(crate) struct MemberComponents<N> {
     pub(crate) node_id: u64,
     pub(crate) config: Config,
-    pub(crate) heartbeat_interval: Duration,
     pub(crate) network: N,
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) storage: Storage,
@@ -83,7 +82,6 @@ where
         snapshots,
         current,
     } = components.storage;
-    let tick_schedule = TickSchedule::new(&components.config, components.heartbeat_interval);
     let timings = components.timings;
     let log = log.write_metrics(components.node_id, timings.dispatch.clone());
     let (machine, state) = StateMachine::new(snapshots.clone(), current, components.offload, timings.apply.clone());
@@ -129,7 +127,6 @@ where
     leadership::start(raft.clone(), leader_contact.clone(), publish, tasks);
     Reconciler::start(raft.clone(), consensus.clone(), tasks);
     tasks.spawn_event_loop("leader watch", watch.clone().run(tasks.shutdown()));
-    tick_scheduler::start(tick_schedule, raft.clone(), leader_contact.clone(), tasks);
     stalled_leader::start(consensus.clone(), tasks);
     compaction::start(components.policy, raft.clone(), log, snapshots.clone(), tasks);
     Ok(Member {

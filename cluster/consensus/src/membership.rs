@@ -207,7 +207,7 @@ impl Reconciler {
         let last = metrics.last_log_index.unwrap_or(0);
         let replication = metrics.replication.unwrap_or_default();
         let registered: BTreeSet<u64> = self.consensus.state().borrow().nodes().keys().map(|id| id.0).collect();
-        let members = membership.voter_ids().chain(membership.learner_ids());
+        let members = membership.voter_ids().chain(membership.non_write_voter_ids());
         let removed: BTreeSet<u64> = members.filter(|id| !registered.contains(id)).collect();
         self.leaving.retain(|id, _| removed.contains(id));
         for id in removed {
@@ -224,7 +224,7 @@ impl Reconciler {
             registered,
             notified: self.leaving.iter().filter(notified).map(|(id, _)| *id).collect(),
             voters: membership.voter_ids().collect(),
-            learners: membership.learner_ids().collect(),
+            learners: membership.non_write_voter_ids().collect(),
             joint: membership.get_joint_config().len() > 1,
             caught_up: replication
                 .into_iter()

@@ -11,7 +11,6 @@ use conclave_proto::consensus::{
 };
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use openraft::raft::{AppendEntriesResponse, StreamAppendError};
 use tokio::sync::mpsc;
 use tonic::{Request as Rpc, Response as RpcResponse, Status, Streaming};
 
@@ -54,18 +53,7 @@ impl RaftService for Service {
         let process = ProcessHeader::read(&request);
         let request = append_from_proto(request.into_inner()).map_err(internal)?;
         self.member.consensus.guard.check_append(&request, process)?;
-        let previous = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        let result = match self.member.raft.append_entries(request).await.map_err(internal)? {
-            AppendEntriesResponse::Success => Ok(last),
-            AppendEntriesResponse::PartialSuccess(matched) => Ok(matched),
-            AppendEntriesResponse::Conflict => {
-                Err(StreamAppendError::Conflict(previous.ok_or_else(|| {
-                    internal("a conflict before the start of the Raft log")
-                })?))
-            }
-            AppendEntriesResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
-        };
+        let result = self.member.raft.append_entries(request).await.map_err(internal)?;
         if result.is_ok() {
             self.member.leader_contact.record();
         }
@@ -117,16 +105,16 @@ impl RaftService for Service {
 
     async fn vote(&self, request: Rpc<Frame>) -> Result<RpcResponse<Frame>, Status> {
         let process = ProcessHeader::read(&request);
-        let body = unpack(&request.into_inner().body).map_err(internal)?;
-        self.member.consensus.guard.check_vote(&body, process)?;
-        frame(&self.member.raft.vote(body).await.map_err(internal)?)
+        let message = unpack(&request.into_inner().body).map_err(internal)?;
+        let request = self.member.consensus.guard.accept_vote(message, process)?;
+        frame(&self.member.raft.vote(request).await.map_err(internal)?)
     }
 
     async fn pre_vote(&self, request: Rpc<Frame>) -> Result<RpcResponse<Frame>, Status> {
         let process = ProcessHeader::read(&request);
-        let body = unpack(&request.into_inner().body).map_err(internal)?;
-        self.member.consensus.guard.check_vote(&body, process)?;
-        frame(&self.member.raft.pre_vote(body).await.map_err(internal)?)
+        let message = unpack(&request.into_inner().body).map_err(internal)?;
+        let request = self.member.consensus.guard.accept_vote(message, process)?;
+        frame(&self.member.raft.pre_vote(request).await.map_err(internal)?)
     }
 
     async fn transfer_leader(&self, request: Rpc<Frame>) -> Result<RpcResponse<Frame>, Status> {

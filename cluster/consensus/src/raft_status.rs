@@ -86,7 +86,7 @@ impl Consensus {
         let heartbeat = metrics.heartbeat.unwrap_or_default();
         let membership = metrics.membership_config.membership();
         let voters = membership.voter_ids().map(|id| (id, true));
-        let learners = membership.learner_ids().map(|id| (id, false));
+        let learners = membership.non_write_voter_ids().map(|id| (id, false));
         let members = voters.chain(learners).map(|(id, voter)| {
             let raft_status = RaftMemberStatus {
                 voter,

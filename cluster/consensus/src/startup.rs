@@ -2,11 +2,10 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use conclave_cluster_state::RequestId;
 use conclave_net::{NodeIdentity, PeerConnector};
-use conclave_runtime::{FailureTimeout, Tasks, clock, timeout_scale};
+use conclave_runtime::{Tasks, clock, timeout_scale};
 use openraft::{BasicNode, Config, SnapshotPolicy};
 use tokio::sync::Semaphore;
 
@@ -72,10 +71,8 @@ pub async fn start(options: StartOptions, tasks: &Tasks) -> Result<(Consensus, R
         MemberComponents {
             node_id: options.identity.node_id,
             config: config(options.profile, &options.identity.cluster_id)?,
-            heartbeat_interval: options.profile.heartbeat_interval(),
             network: GrpcNetwork {
                 channels: channels.clone(),
-                log: storage.log.clone(),
                 guard: guard.clone(),
                 timings: timings.clone(),
             },
@@ -175,32 +172,20 @@ impl Routes {
     }
 }
 
-impl Profile {
-    /// Returns the interval between heartbeats.
-    pub(crate) fn heartbeat_interval(self) -> Duration {
-        let interval = match self {
-            Self::Lan => FailureTimeout::from_millis(75),
-            Self::Cautious => FailureTimeout::from_millis(100),
-        };
-        interval.get()
-    }
-}
-
 pub(crate) fn config(profile: Profile, cluster_id: &str) -> Result<Config, ConsensusError> {
-    let (response_timeout, election_timeout_min, election_timeout_max) = match profile {
-        Profile::Lan => (200, 150, 300),
-        Profile::Cautious => (400, 300, 600),
+    let (heartbeat_interval, election_timeout_min, election_timeout_max) = match profile {
+        Profile::Lan => (75, 150, 300),
+        Profile::Cautious => (100, 300, 600),
     };
     let scale = u64::from(timeout_scale());
     let config = Config {
         cluster_name: cluster_id.to_owned(),
-        heartbeat_interval: u64::try_from(profile.heartbeat_interval().as_millis()).unwrap_or(u64::MAX),
+        heartbeat_interval: heartbeat_interval * scale,
         election_timeout_min: election_timeout_min * scale,
         election_timeout_max: election_timeout_max * scale,
         enable_pre_vote: Some(true),
-        backoff: "50ms 100ms ..200ms".into(),
-        // A leader that lost the end of its log in a crash must not resume its old term, because it would write
-        // different entries at indexes that a majority has committed. It has to win a new election instead.
+        backoff: Some("50ms 100ms ..200ms".into()),
+        // A former leader would start an election before the guard has admitted it.
         enable_leader_restore: Some(false),
         // The guard enables elections once this node is admitted.
         enable_elect: false,
@@ -212,15 +197,9 @@ pub(crate) fn config(profile: Profile, cluster_id: &str) -> Result<Config, Conse
         max_in_snapshot_log_to_keep: RETAINED_ENTRIES,
         ..Config::default()
     };
-    let config = config
+    config
         .validate()
-        .map_err(|error| ConsensusError::Setup(format!("raft configuration: {error}")))?;
-    // openraft discards a response that takes longer than its `heartbeat_interval`. That value therefore becomes the
-    // response timeout, and `tick_scheduler` sends the heartbeats at the interval that was validated above.
-    Ok(Config {
-        heartbeat_interval: response_timeout * scale,
-        ..config
-    })
+        .map_err(|error| ConsensusError::Setup(format!("raft configuration: {error}")))
 }
 
 /// Initializes a single-node group and proposes the command that creates the cluster, if this is the first start after
@@ -262,12 +241,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cautious_profile_doubles_the_election_and_response_timeouts() {
+    fn cautious_profile_doubles_the_election_timeouts() {
         let lan = config(Profile::Lan, "test").unwrap();
         let cautious = config(Profile::Cautious, "test").unwrap();
         assert_eq!(cautious.election_timeout_min, 2 * lan.election_timeout_min);
         assert_eq!(cautious.election_timeout_max, 2 * lan.election_timeout_max);
-        // openraft uses this field as the response timeout.
-        assert_eq!(cautious.heartbeat_interval, 2 * lan.heartbeat_interval);
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 use conclave_proto::consensus as proto;
 use openraft::EntryPayload;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use openraft::vote::{RaftLeaderId, RaftVote};
 
 use crate::encoding::{EncodedProposal, pack, unpack};
@@ -109,40 +109,39 @@ pub(crate) fn append_from_proto(request: proto::AppendRequest) -> io::Result<App
     })
 }
 
-pub(crate) fn result_to_proto(result: StreamAppendResult<Group>) -> proto::AppendResponse {
+/// Encodes the result without a conflict's hint. The leader then finds the last matching entry by binary search.
+pub(crate) fn result_to_proto(result: AppendResult<Group>) -> proto::AppendResponse {
     use proto::append_response::Result as Outcome;
     let outcome = match result {
         Ok(last) => Outcome::Matched(proto::Matched {
             last: last.map(log_id_to_proto),
         }),
-        Err(StreamAppendError::Conflict(log_id)) => Outcome::Conflict(log_id_to_proto(log_id)),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::HigherVote(vote_to_proto(&vote)),
+        Err(AppendError::Conflict { log_id, .. }) => Outcome::Conflict(log_id_to_proto(log_id)),
+        Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(vote_to_proto(&vote)),
     };
     proto::AppendResponse { result: Some(outcome) }
 }
 
-pub(crate) fn result_from_proto(response: proto::AppendResponse) -> io::Result<StreamAppendResult<Group>> {
+pub(crate) fn result_from_proto(response: proto::AppendResponse) -> io::Result<AppendResult<Group>> {
     use proto::append_response::Result as Outcome;
     Ok(match response.result.ok_or_else(|| missing("a result"))? {
         Outcome::Matched(matched) => Ok(matched.last.map(log_id_from_proto)),
-        Outcome::Conflict(log_id) => Err(StreamAppendError::Conflict(log_id_from_proto(log_id))),
-        Outcome::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote_from_proto(&vote))),
-    })
-}
-
-/// Decodes the response to a unary append RPC.
-pub(crate) fn response_from_proto(response: proto::AppendResponse) -> io::Result<AppendEntriesResponse<Group>> {
-    Ok(match result_from_proto(response)? {
-        Ok(_) => AppendEntriesResponse::Success,
-        Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-        Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
+        Outcome::Conflict(log_id) => Err(AppendError::Conflict {
+            log_id: log_id_from_proto(log_id),
+            hint: None,
+        }),
+        Outcome::HigherVote(vote) => Err(AppendError::HigherVote(vote_from_proto(&vote))),
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::collections::BTreeMap;
+
+    use openraft::BasicNode;
     use prost::Message;
+
+    use super::*;
 
     fn log_id(term: u64, index: u64) -> LogId {
         log_id_from_proto(proto::LogId { term, index })
@@ -177,6 +176,28 @@ mod tests {
             (request.vote, request.prev_log_id, None)
         );
         assert_eq!(decoded.entries, request.entries);
+    }
+
+    /// openraft's own type decides this form, which the log and the snapshots store.
+    #[test]
+    fn membership_keeps_its_released_form() {
+        let nodes = BTreeMap::from([1, 2, 3].map(|id| (id, BasicNode::new(format!("node{id}:8300")))));
+        let membership = openraft::Membership::new(vec![[1].into(), [1, 2].into()], nodes).unwrap();
+        #[derive(serde::Serialize)]
+        struct Released {
+            configs: Vec<Vec<u64>>,
+            nodes: BTreeMap<u64, serde_json::Value>,
+        }
+        let released = Released {
+            configs: vec![vec![1], vec![1, 2]],
+            nodes: BTreeMap::from([1, 2, 3].map(|id| (id, serde_json::json!({"addr": format!("node{id}:8300")})))),
+        };
+        let bytes = pack(&released).unwrap();
+        assert_eq!(pack(&membership).unwrap(), bytes);
+        assert_eq!(
+            unpack::<openraft::Membership<u64, BasicNode>>(&bytes).unwrap(),
+            membership
+        );
     }
 
     #[test]
@@ -218,8 +239,11 @@ mod tests {
         for result in [
             Ok(None),
             Ok(Some(log_id(3, 4))),
-            Err(StreamAppendError::Conflict(log_id(3, 4))),
-            Err(StreamAppendError::HigherVote(Vote::new(9, 2))),
+            Err(AppendError::Conflict {
+                log_id: log_id(3, 4),
+                hint: None,
+            }),
+            Err(AppendError::HigherVote(Vote::new(9, 2))),
         ] {
             let bytes = result_to_proto(result.clone()).encode_to_vec();
             assert_eq!(

@@ -31,6 +31,7 @@ pub(crate) use self::processes::ProcessId;
 use self::processes::Processes;
 use crate::log_store::LogStore;
 use crate::types::{Group, LogId, Vote};
+use crate::vote_message::VoteMessage;
 
 /// Whether this node takes part in Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -208,8 +209,18 @@ impl Guard {
         self.evidence.lock().saved_end
     }
 
+    /// Checks a received request for a vote or a pre-vote, and returns it in openraft's form.
+    pub(crate) fn accept_vote(
+        &self,
+        message: VoteMessage,
+        process: Option<ProcessId>,
+    ) -> Result<VoteRequest<Group>, Refusal> {
+        self.check_vote(&message, process)?;
+        Ok(message.into_request(self.log.vote()))
+    }
+
     /// Checks a request for a vote or a pre-vote. A candidate checks its own requests too, because it votes for itself.
-    pub(crate) fn check_vote(&self, request: &VoteRequest<Group>, process: Option<ProcessId>) -> Result<(), Refusal> {
+    pub(crate) fn check_vote(&self, request: &VoteMessage, process: Option<ProcessId>) -> Result<(), Refusal> {
         if !self.is_admitted() {
             return Err(Refusal::NotAdmitted);
         }

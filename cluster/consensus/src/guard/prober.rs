@@ -197,7 +197,8 @@ impl Prober {
             let request = VoteRequest {
                 vote: Vote::new(term, self.consensus.me.0),
                 last_log_id: own_last,
-                leadership_transfer: true,
+                // This overrides the lease that Raft gives the last known leader at startup.
+                leadership_transfer_from: self.guard.log.vote(),
             };
             let response = self.consensus.raft.vote(request).await?;
             if response.vote.leader_id.term < term {

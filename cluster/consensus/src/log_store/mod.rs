@@ -126,12 +126,6 @@ impl LogStore {
         self.read(|cache| cache.committed_term_skips(min_terms))
     }
 
-    /// Returns whether the entry after `previous` has been purged.
-    pub(crate) fn has_purged_after(&self, previous: Option<LogId>) -> bool {
-        let next = previous.map_or(0, |previous| previous.index + 1);
-        self.read(|cache| cache.purged.is_some_and(|purged| purged.index >= next))
-    }
-
     fn read<T>(&self, reader: impl FnOnce(&Cache) -> T) -> T {
         reader(&self.cache.read())
     }
@@ -166,17 +160,14 @@ impl RaftLogReader<Group> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        // A replication stream that was running during a purge may still request purged entries. openraft sends the
-        // result as the successors of `start - 1`, so returning later entries would leave a gap in the member's log. An
-        // error would stop Raft. An empty result turns the request into a heartbeat, and `network::purged` stops a
-        // stream that would repeat it forever.
-        Ok(self.read(|cache| {
+        self.read(|cache| {
+            // openraft purges no entry that a replication stream may still read. It sends the result as the successors
+            // of `start - 1`, so returning later entries would leave a gap in the member's log.
             if start < cache.first_index() {
-                Vec::new()
-            } else {
-                cache.entries(start..end, MAX_APPEND_BYTES)
+                return Err(io::Error::other(format!("Raft log entry {start} has been purged")));
             }
-        }))
+            Ok(cache.entries(start..end, MAX_APPEND_BYTES))
+        })
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

@@ -115,12 +115,13 @@ async fn limited_read_is_bounded_and_never_empty() {
 }
 
 #[tokio::test]
-async fn limited_read_from_purged_index_is_empty() {
+async fn limited_read_from_purged_index_fails() {
     let disk = MemoryDisk::default();
     let mut log = open(&disk);
     let entries: Vec<Entry> = (0..10).map(|index| entry(1, index, 10)).collect();
     log.blocking_append(entries.clone()).await.unwrap();
     log.purge(entries[5].log_id).await.unwrap();
     assert_eq!(log.limited_get_log_entries(6, 10).await.unwrap(), entries[6..]);
-    assert!(log.limited_get_log_entries(4, 10).await.unwrap().is_empty());
+    let error = log.limited_get_log_entries(4, 10).await.unwrap_err();
+    assert_eq!(error.to_string(), "Raft log entry 4 has been purged");
 }

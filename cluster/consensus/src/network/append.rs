@@ -10,12 +10,10 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::errors::{RPCError, Unreachable};
-use openraft::network::RPCOption;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use super::purged::StuckFlag;
 use super::{MemberClient, unreachable};
 use crate::timings::DurationStats;
 use crate::types::Group;
@@ -26,20 +24,15 @@ use crate::wire::{append_to_proto, result_from_proto};
 const RESPONSE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 /// Timeout for connecting and receiving the stream's response headers.
 const OPEN_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
-/// Delay before a connection failure is reported. openraft applies its backoff inside the request stream, which is only
-/// polled after connecting. Without this delay it would retry a dead member hundreds of times a second.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The same delay for when the member rejects this node, which a faster retry would not fix.
+/// Delay before a rejection of this node is reported. A retry after openraft's short backoff would not fix it.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) type AppendResponses<'s> = BoxStream<'s, Result<StreamAppendResult<Group>, RPCError<Group>>>;
+pub(super) type AppendResponses<'s> = BoxStream<'s, Result<AppendResult<Group>, RPCError<Group>>>;
 
 pub(super) async fn stream<'s, S>(
     mut client: MemberClient,
     input: S,
-    stuck: StuckFlag,
     stats: DurationStats,
-    _: RPCOption,
 ) -> Result<AppendResponses<'s>, RPCError<Group>>
 where
     S: Stream<Item = AppendEntriesRequest<Group>> + OptionalSend + Unpin + 'static,
@@ -49,8 +42,8 @@ where
     let (open, closed) = oneshot::channel();
     // A request that cannot be encoded ends the stream. openraft then opens a new stream, which logs the same error.
     //
-    // The request stream must end when the response stream is dropped. Otherwise the connection would keep polling it,
-    // and it holds a lock that openraft's next stream waits for.
+    // openraft requires the request stream to end when the response stream is dropped. The connection would otherwise
+    // keep polling it.
     let requests = input
         .take_until(closed)
         .map(append_to_proto)
@@ -68,8 +61,9 @@ where
     let responses = match opening.await {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => {
-            let is_rejected = status.code() == tonic::Code::PermissionDenied;
-            tokio::time::sleep(if is_rejected { REJECTED_RETRY_DELAY } else { RETRY_DELAY }).await;
+            if status.code() == tonic::Code::PermissionDenied {
+                tokio::time::sleep(REJECTED_RETRY_DELAY).await;
+            }
             return Err(unreachable(status.message()).into());
         }
         Err(_) => return Err(unreachable("timed out opening the append stream").into()),
@@ -78,7 +72,6 @@ where
         responses,
         in_flight,
         stats,
-        stuck,
         _open: open,
     });
     Ok(Box::pin(futures::stream::unfold(state, |state| async {
@@ -107,13 +100,12 @@ struct StreamState {
     responses: tonic::Streaming<conclave_proto::consensus::AppendResponse>,
     in_flight: InFlight,
     stats: DurationStats,
-    stuck: StuckFlag,
     /// Ends the request stream when dropped.
     _open: oneshot::Sender<()>,
 }
 
 impl StreamState {
-    async fn next(&mut self) -> Result<Option<StreamAppendResult<Group>>, Unreachable<Group>> {
+    async fn next(&mut self) -> Result<Option<AppendResult<Group>>, Unreachable<Group>> {
         loop {
             let waiting = !self.in_flight.lock().is_empty();
             let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT.get(), self.responses.message()).await else {
@@ -127,7 +119,7 @@ impl StreamState {
                 continue;
             };
             let Some(response) = response.map_err(|status| unreachable(status.message()))? else {
-                return self.stuck.check().map(|()| None);
+                return Ok(None);
             };
             if let Some(sent) = self.in_flight.lock().pop_front() {
                 self.stats.add(sent.elapsed());
@@ -177,8 +169,6 @@ mod tests {
         RaftClient::with_interceptor(endpoint.connect().await.unwrap(), ProcessHeader(1))
     }
 
-    /// openraft's request stream holds a lock that its next stream needs, so it must be dropped together with the
-    /// response stream.
     #[tokio::test]
     async fn dropping_responses_drops_request_stream() {
         let append = AppendEntriesRequest {
@@ -191,14 +181,7 @@ mod tests {
         let requests = stream::iter([append]).chain(stream::pending()).inspect(move |_| {
             let _held_until_stream_ends = &held;
         });
-        let option = RPCOption::new(Duration::from_millis(75));
-        let responses = super::stream(
-            unresponsive_member().await,
-            requests,
-            StuckFlag::default(),
-            DurationStats::default(),
-            option,
-        );
+        let responses = super::stream(unresponsive_member().await, requests, DurationStats::default());
         drop(responses.await.unwrap());
         let outcome = tokio::time::timeout(TIMEOUT, released).await;
         assert!(outcome.expect("the requests are dropped").is_err());

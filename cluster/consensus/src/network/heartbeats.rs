@@ -11,7 +11,7 @@ use conclave_runtime::FailureTimeout;
 use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::errors::{RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -23,8 +23,7 @@ use crate::wire::{append_to_proto, result_from_proto};
 
 /// Capacity of the request queue. Each heartbeat gets its response before the next is sent.
 const QUEUE_CAPACITY: usize = 1;
-/// Timeout for opening the stream and for each response. openraft itself gives up sooner; this timeout
-/// bounds any work left running after that.
+/// Timeout for opening the stream and for each response. openraft sends the member no other heartbeat meanwhile.
 const TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 
 /// An open heartbeat stream. Every request sent on it has received its response.
@@ -34,8 +33,7 @@ pub(super) struct HeartbeatStream {
 }
 
 impl HeartbeatStream {
-    /// Opens a stream and sends its first request in the same round trip. With two round trips, openraft's timeout
-    /// would cancel every attempt on a slow link.
+    /// Opens a stream and sends its first request in the same round trip.
     async fn open(mut client: MemberClient, first: AppendRequest) -> Result<Self, Unreachable<Group>> {
         let (requests, stream) = mpsc::channel(QUEUE_CAPACITY);
         let opening = client.append_stream(futures::stream::iter([first]).chain(ReceiverStream::new(stream)));
@@ -47,15 +45,12 @@ impl HeartbeatStream {
         Ok(Self { requests, responses })
     }
 
-    async fn send_heartbeat(
-        &mut self,
-        request: AppendRequest,
-    ) -> Result<StreamAppendResult<Group>, Unreachable<Group>> {
+    async fn send_heartbeat(&mut self, request: AppendRequest) -> Result<AppendResult<Group>, Unreachable<Group>> {
         self.requests.send(request).await.map_err(|_| closed())?;
         self.next_response().await
     }
 
-    async fn next_response(&mut self) -> Result<StreamAppendResult<Group>, Unreachable<Group>> {
+    async fn next_response(&mut self) -> Result<AppendResult<Group>, Unreachable<Group>> {
         let response = tokio::time::timeout(TIMEOUT.get(), self.responses.message())
             .await
             .map_err(|_| unreachable("a heartbeat timed out"))?
@@ -101,7 +96,7 @@ async fn send(
     cached: &mut Option<HeartbeatStream>,
     client: &MemberClient,
     request: AppendEntriesRequest<Group>,
-) -> Result<StreamAppendResult<Group>, Unreachable<Group>> {
+) -> Result<AppendResult<Group>, Unreachable<Group>> {
     let request = append_to_proto(request).map_err(unreachable)?;
     // The stream is taken out of `cached` while in use. If this future is cancelled, the stream is dropped, so that a
     // late response cannot be mistaken for that of the next heartbeat.

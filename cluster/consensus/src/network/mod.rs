@@ -6,7 +6,6 @@
 mod append;
 mod heartbeats;
 mod process_header;
-pub(crate) mod purged;
 mod snapshot;
 
 use std::collections::HashMap;
@@ -22,8 +21,8 @@ use futures::stream::BoxStream;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend};
 use parking_lot::Mutex;
@@ -35,11 +34,11 @@ use tonic::transport::Channel;
 pub(crate) use self::process_header::ProcessHeader;
 use crate::encoding::{pack, unpack};
 use crate::guard::Guard;
-use crate::log_store::LogStore;
 use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::timings::{DurationStats, Timings};
 use crate::types::{Group, Vote};
-use crate::wire::{append_to_proto, response_from_proto};
+use crate::vote_message::VoteMessage;
+use crate::wire::{append_to_proto, result_from_proto};
 
 /// Maximum gRPC message size. It exceeds the size of an append, which [`crate::log_store`] limits to about 1 MiB or a
 /// single entry.
@@ -96,8 +95,6 @@ impl ChannelCache {
 /// Creates openraft's network clients for the other members.
 pub(crate) struct GrpcNetwork {
     pub(crate) channels: ChannelCache,
-    /// The Raft log from which entries are sent.
-    pub(crate) log: LogStore,
     pub(crate) guard: Guard,
     pub(crate) timings: Timings,
 }
@@ -137,7 +134,6 @@ impl GrpcNetwork {
             client,
             class,
             heartbeats: None,
-            log: self.log.clone(),
             guard: self.guard.clone(),
             stats: stats.clone(),
         }
@@ -152,7 +148,6 @@ pub(crate) struct GrpcLink {
     class: TrafficClass,
     /// The heartbeat stream, while it is open.
     heartbeats: Option<heartbeats::HeartbeatStream>,
-    log: LogStore,
     guard: Guard,
     /// Latency statistics for this client's appends or heartbeats.
     stats: DurationStats,
@@ -204,30 +199,28 @@ impl RaftNetworkV2<Group> for GrpcLink {
         &mut self,
         rpc: AppendEntriesRequest<Group>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Group>, RPCError<Group>> {
+    ) -> Result<AppendResult<Group>, RPCError<Group>> {
         let request = append_to_proto(rpc).map_err(unreachable)?;
         let mut client = self.client()?.clone();
         let response = call_with_timeout(option.hard_ttl(), client.append(request)).await?;
-        Ok(response_from_proto(response).map_err(unreachable)?)
+        Ok(result_from_proto(response).map_err(unreachable)?)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Group>, RPCError<Group>>>, RPCError<Group>>>
+        _: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Group>, RPCError<Group>>>, RPCError<Group>>>
     where
         S: Stream<Item = AppendEntriesRequest<Group>> + OptionalSend + Unpin + 'static,
     {
         let client = self.client().cloned();
-        let log = self.log.clone();
         let stats = self.stats.clone();
         if self.class == TrafficClass::Heartbeat {
             let heartbeat_stream = &mut self.heartbeats;
             return Box::pin(async move { Ok(heartbeats::stream(heartbeat_stream, client?, input, stats)) });
         }
-        let (input, stuck) = purged::until_stuck(input, move |previous| log.has_purged_after(previous));
-        Box::pin(async move { append::stream(client?, input, stuck, stats, option).await })
+        Box::pin(async move { append::stream(client?, input, stats).await })
     }
 
     async fn vote(
@@ -235,8 +228,9 @@ impl RaftNetworkV2<Group> for GrpcLink {
         rpc: VoteRequest<Group>,
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
-        self.guard.check_vote(&rpc, None).map_err(unreachable)?;
-        self.exchange(&rpc, option.hard_ttl(), |mut client, frame| async move {
+        let message = VoteMessage::from(rpc);
+        self.guard.check_vote(&message, None).map_err(unreachable)?;
+        self.exchange(&message, option.hard_ttl(), |mut client, frame| async move {
             client.vote(frame).await
         })
         .await
@@ -247,8 +241,9 @@ impl RaftNetworkV2<Group> for GrpcLink {
         rpc: VoteRequest<Group>,
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
-        self.guard.check_vote(&rpc, None).map_err(unreachable)?;
-        self.exchange(&rpc, option.hard_ttl(), |mut client, frame| async move {
+        let message = VoteMessage::from(rpc);
+        self.guard.check_vote(&message, None).map_err(unreachable)?;
+        self.exchange(&message, option.hard_ttl(), |mut client, frame| async move {
             client.pre_vote(frame).await
         })
         .await

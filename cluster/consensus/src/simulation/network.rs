@@ -12,8 +12,8 @@ use futures::{Stream, StreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{BasicNode, EntryPayload, OptionalSend};
 use tokio::sync::{mpsc, oneshot};
@@ -23,18 +23,16 @@ use tonic::transport::Channel;
 use super::world::{CLONE_OFFSET, Origin, World, chance, count, random_below, random_millis, trace};
 use crate::encoding::EncodedProposal;
 use crate::guard::Guard;
-use crate::log_store::LogStore;
 use crate::member::Member;
-use crate::network::purged::until_stuck;
 use crate::peers::{Peer, Peers};
 use crate::rpc::{PeerError, ProposeOutcome};
 use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::types::{Group, LogId, Vote};
+use crate::vote_message::VoteMessage;
 
 /// RPC timeouts, with the same values as in production.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-const RETRY_DELAY: Duration = Duration::from_millis(50);
 const CHUNK_BYTES: usize = 2048;
 
 fn unreachable(reason: impl ToString) -> Unreachable<Group> {
@@ -132,7 +130,6 @@ pub(super) struct SimNetwork {
     pub(super) world: World,
     pub(super) me: Origin,
     pub(super) guard: Guard,
-    pub(super) log: LogStore,
 }
 
 impl RaftNetworkFactory<Group> for SimNetwork {
@@ -173,7 +170,7 @@ impl RaftNetworkV2<Group> for SimLink {
         &mut self,
         rpc: AppendEntriesRequest<Group>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Group>, RPCError<Group>> {
+    ) -> Result<AppendResult<Group>, RPCError<Group>> {
         let process = Some(self.network.guard.process);
         self.call("append", &option, |member| {
             let rpc = rpc.clone();
@@ -188,7 +185,7 @@ impl RaftNetworkV2<Group> for SimLink {
                     .append_entries(rpc)
                     .await
                     .map_err(|error| error.to_string())?;
-                if response.is_success() {
+                if response.is_ok() {
                     member.leader_contact.record();
                 }
                 Ok(response)
@@ -201,7 +198,7 @@ impl RaftNetworkV2<Group> for SimLink {
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Group>, RPCError<Group>>>, RPCError<Group>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Group>, RPCError<Group>>>, RPCError<Group>>>
     where
         S: Stream<Item = AppendEntriesRequest<Group>> + OptionalSend + Unpin + 'static,
     {
@@ -209,17 +206,13 @@ impl RaftNetworkV2<Group> for SimLink {
         let me = self.network.me;
         let to = world.machine_at(self.target);
         let process = Some(self.network.guard.process);
-        let log = self.network.log.clone();
-        let (input, stuck) = until_stuck(input, move |previous| log.has_purged_after(previous));
         Box::pin(async move {
             let opening = tokio::time::timeout(CALL_TIMEOUT, world.deliver_request(me, to, "open")).await;
             opening.map_err(|_| unreachable("not opened"))?.map_err(unreachable)?;
             let (member, receiver) = world.target(to).ok_or_else(|| unreachable("refused"))?;
             let guard = member.consensus.guard.clone();
-            if let Err(refusal) = guard.check_leader(me.node % CLONE_OFFSET, process) {
-                tokio::time::sleep(RETRY_DELAY).await;
-                return Err(unreachable(refusal).into());
-            }
+            let checked = guard.check_leader(me.node % CLONE_OFFSET, process);
+            checked.map_err(unreachable)?;
             let (requests, arriving) = mpsc::channel(64);
             let sent = Arc::new(AtomicU64::new(0));
             let counter = Arc::clone(&sent);
@@ -250,7 +243,6 @@ impl RaftNetworkV2<Group> for SimLink {
                 let world = world.clone();
                 let sent = Arc::clone(&sent);
                 let leader_contact = leader_contact.clone();
-                let stuck = stuck.clone();
                 async move {
                     let (mut responses, response_count, open) = state?;
                     let response = loop {
@@ -284,13 +276,7 @@ impl RaftNetworkV2<Group> for SimLink {
                             Some((Ok(result), is_success.then_some((responses, response_count + 1, open))))
                         }
                         Ok(Some(Err(fatal))) => Some((Err(unreachable(fatal).into()), None)),
-                        Ok(None) => match stuck.check() {
-                            Ok(()) => None,
-                            Err(error) => {
-                                count("append stream stuck");
-                                Some((Err(error.into()), None))
-                            }
-                        },
+                        Ok(None) => None,
                         Err(reason) => Some((Err(unreachable(reason).into()), None)),
                     }
                 }
@@ -304,18 +290,13 @@ impl RaftNetworkV2<Group> for SimLink {
         rpc: VoteRequest<Group>,
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
-        self.network.guard.check_vote(&rpc, None).map_err(unreachable)?;
+        let message = VoteMessage::from(rpc);
+        self.network.guard.check_vote(&message, None).map_err(unreachable)?;
         let process = Some(self.network.guard.process);
-        self.call("vote", &option, |member| {
-            let rpc = rpc.clone();
-            async move {
-                member
-                    .consensus
-                    .guard
-                    .check_vote(&rpc, process)
-                    .map_err(|refusal| refusal.to_string())?;
-                member.raft.vote(rpc).await.map_err(|error| error.to_string())
-            }
+        self.call("vote", &option, |member| async move {
+            let accepted = member.consensus.guard.accept_vote(message, process);
+            let request = accepted.map_err(|refusal| refusal.to_string())?;
+            member.raft.vote(request).await.map_err(|error| error.to_string())
         })
         .await
     }
@@ -325,18 +306,13 @@ impl RaftNetworkV2<Group> for SimLink {
         rpc: VoteRequest<Group>,
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
-        self.network.guard.check_vote(&rpc, None).map_err(unreachable)?;
+        let message = VoteMessage::from(rpc);
+        self.network.guard.check_vote(&message, None).map_err(unreachable)?;
         let process = Some(self.network.guard.process);
-        self.call("pre-vote", &option, |member| {
-            let rpc = rpc.clone();
-            async move {
-                member
-                    .consensus
-                    .guard
-                    .check_vote(&rpc, process)
-                    .map_err(|refusal| refusal.to_string())?;
-                member.raft.pre_vote(rpc).await.map_err(|error| error.to_string())
-            }
+        self.call("pre-vote", &option, |member| async move {
+            let accepted = member.consensus.guard.accept_vote(message, process);
+            let request = accepted.map_err(|refusal| refusal.to_string())?;
+            member.raft.pre_vote(request).await.map_err(|error| error.to_string())
         })
         .await
     }

@@ -60,7 +60,6 @@ pub(super) async fn start(world: &World, node: u64) {
         guard: guard.clone(),
         world: world.clone(),
         me,
-        log: log.clone(),
     };
     let clock = world.clone();
     let components = MemberComponents {
@@ -69,7 +68,6 @@ pub(super) async fn start(world: &World, node: u64) {
         data_dir: None,
         kept_logs,
         config: config(Profile::Lan, "simulation").expect("the configuration is valid"),
-        heartbeat_interval: Profile::Lan.heartbeat_interval(),
         network: network.clone(),
         peers: Arc::new(network),
         storage: Storage {

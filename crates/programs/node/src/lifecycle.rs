@@ -316,13 +316,7 @@ async fn shut_down(node: &RunningNode, groups: &TaskGroups, flushes_archive: boo
         groups.stores.stop(STOP_TIMEOUT),
         groups.control_plane.stop(STOP_TIMEOUT)
     );
-    // After a fatal error such as a full disk, openraft panics in every call once a task that was waiting for its exit
-    // has been cancelled. The separate task contains that panic, so that the manager still restarts.
-    let consensus = node.consensus.clone();
-    let stopping = Tasks::new("shutdown").spawn("raft shutdown", async move { consensus.stop().await });
-    if stopping.join().await.is_err() {
-        tracing::warn!("raft did not stop cleanly");
-    }
+    node.consensus.stop().await;
     if reports != (StopReport::Clean, StopReport::Clean) {
         tracing::warn!("some tasks did not stop in time");
     }
