@@ -1,7 +1,9 @@
 //! The cluster version that each command needs (docs/development/stored-data.md#adding-a-raft-command).
 //!
 //! A node stops at a log entry that it cannot decode, so a new command must wait until no node can go back. The matches
-//! have no wildcard: a new variant does not compile until it has its own arm with the number of its cluster version.
+//! have no wildcard: a new variant does not compile until it has its own arm with its feature.
+
+use conclave_types::Feature;
 
 use crate::consul::{Behavior, CheckKind, CheckSpec, CheckStatus, ConsulCommand, KvOp};
 use crate::database::{ChangeKind, DatabaseCommand};
@@ -40,9 +42,10 @@ impl MinVersion for Command {
             Self::Database(command) => command.min_version(),
             Self::Files(command) => command.min_version(),
             Self::Consul(command) => command.min_version(),
-            // Earlier releases ignore a hold when they apply a finalization.
-            Self::PutSetting { key, value } if key == UPGRADE_HELD.key() && *value == true => 4,
-            Self::SwapSetting { .. } | Self::RemoveNodeAmong { .. } => 5,
+            Self::PutSetting { key, value } if key == UPGRADE_HELD.key() && *value == true => {
+                Feature::UpgradeHold.since()
+            }
+            Self::SwapSetting { .. } | Self::RemoveNodeAmong { .. } => Feature::ConditionalCommands.since(),
             Self::Bootstrap { .. }
             | Self::CreateToken(_)
             | Self::RevokeToken(_)
@@ -61,7 +64,7 @@ impl MinVersion for DatabaseCommand {
             Self::Claim { kind, .. } => match kind {
                 ChangeKind::Failover | ChangeKind::Switchover(_) | ChangeKind::QuorumMembers(_) => UNVERSIONED,
             },
-            Self::SkipTimelines { .. } => 5,
+            Self::SkipTimelines { .. } => Feature::TimelineSkips.since(),
             Self::Bootstrap { .. }
             | Self::Switchover { .. }
             | Self::Upgrade { .. }
@@ -76,7 +79,7 @@ impl MinVersion for FilesCommand {
     fn min_version(&self) -> u32 {
         match self {
             Self::Change { steps, .. } | Self::Stage { steps, .. } => highest(steps),
-            Self::DateVersions { .. } | Self::ReleaseVersions { .. } => 5,
+            Self::DateVersions { .. } | Self::ReleaseVersions { .. } => Feature::FileHistoryRelease.since(),
         }
     }
 }

@@ -9,9 +9,6 @@ use serde_json::Value;
 use crate::ClusterState;
 use crate::settings::{CONFIGURATION, SettingError};
 
-/// The first cluster version in which every node applies the stored configuration.
-pub const FIRST_CLUSTER_VERSION: u32 = 5;
-
 /// All configuration keys of the cluster. They are one setting, so that a change of several keys is atomic.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct StoredConfiguration {

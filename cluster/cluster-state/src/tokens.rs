@@ -1,8 +1,8 @@
 //! One-time tokens that let a node join.
 
+use conclave_types::Feature;
 use serde::{Deserialize, Serialize};
 
-use crate::configuration::FIRST_CLUSTER_VERSION;
 use crate::settings::{JOIN_ATTEMPT, NODE_RETENTION, SettingError};
 use crate::{ClusterState, NodeId, NodeRecord};
 
@@ -34,7 +34,7 @@ pub struct JoinAttempt {
 impl ClusterState {
     /// Returns whether a node is known never to have run. Each manager records its retention settings at its start.
     pub fn has_never_started(&self, node: NodeId) -> bool {
-        self.cluster_version() >= FIRST_CLUSTER_VERSION && !self.settings().contains_key(NODE_RETENTION.of(node).key())
+        self.supports(Feature::JoinRecords) && !self.settings().contains_key(NODE_RETENTION.of(node).key())
     }
 
     /// Returns the node that an earlier attempt with this signing request has registered, if it may still retry.

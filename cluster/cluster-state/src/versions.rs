@@ -2,6 +2,7 @@
 //!
 //! It follows the oldest node. Until it rises, a newer node writes only what that one can read, so it can go back.
 
+use conclave_types::Feature;
 use serde_json::Value;
 
 use crate::settings::{CLUSTER_VERSION, NODE_VERSION, UPGRADE_HELD};
@@ -13,6 +14,11 @@ pub const UNVERSIONED: u32 = 3;
 impl ClusterState {
     pub fn cluster_version(&self) -> u32 {
         self.setting_or_default(&CLUSTER_VERSION).max(UNVERSIONED)
+    }
+
+    /// Returns whether the upgrade that introduced a feature has been finalized.
+    pub fn supports(&self, feature: Feature) -> bool {
+        feature.is_enabled_in(self.cluster_version())
     }
 
     /// Returns the newest cluster version that a node supports. A node reports it only if it is another one than this

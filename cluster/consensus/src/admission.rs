@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::configuration::FIRST_CLUSTER_VERSION;
 use conclave_cluster_state::settings::{CONFIGURATION, JOIN_ATTEMPT};
 use conclave_cluster_state::{
     ClusterState, Command, JoinAttempt, NodeId, NodePorts, NodeRecord, Rejection, Response, TokenId,
@@ -12,6 +11,7 @@ use conclave_cluster_state::{
 use conclave_net::{JoinSecret, sha256_hex};
 use conclave_proto::consensus::{JoinRequest, JoinResponse};
 use conclave_runtime::{Retry, clock};
+use conclave_types::Feature;
 use tonic::Status;
 
 use crate::ConsensusError;
@@ -67,7 +67,7 @@ impl Service {
         if let Some(conflict) = conflict(state.nodes().values(), &request.node_name, &request.address, peer_port) {
             return Err(Status::already_exists(conflict));
         }
-        if version >= FIRST_CLUSTER_VERSION
+        if state.supports(Feature::JoinRecords)
             && let Some(stored) = state.tokens().get(&id)
         {
             let attempt = JoinAttempt {

@@ -55,9 +55,6 @@ pub use network::{PrimaryCheck, warm_session_options};
 pub use offline::{StoppedDatabase, Upgraded};
 pub use segment_size::{InvalidSegmentSize, SegmentSize};
 
-/// The cluster version from which all nodes support small WAL segments, early following and warm sessions.
-pub const FAST_FAILOVER_VERSION: u32 = 5;
-
 const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_PROMISE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Time that clients get to finish their transactions when the manager stops.

@@ -31,7 +31,7 @@ impl SegmentSize {
 
     /// Returns whether every release that can be a member of a cluster with this version supports the size.
     pub fn is_supported_by(self, cluster_version: u32) -> bool {
-        self == Self::LARGE || cluster_version >= crate::FAST_FAILOVER_VERSION
+        self == Self::LARGE || conclave_types::Feature::SmallWalSegments.is_enabled_in(cluster_version)
     }
 
     /// Returns the number of the segment that contains the byte at `lsn`.

@@ -8,6 +8,8 @@ use serde_json::Value;
 const RELEASE_3: &str = include_str!("releases/3.json");
 /// The same response from version 0.4.
 const RELEASE_4: &str = include_str!("releases/4.json");
+/// The same response from version 0.5.
+const RELEASE_5: &str = include_str!("releases/5.json");
 
 /// Returns the paths of the values that `released` has and `current` lacks or changes.
 fn lost_fields(path: &str, released: &Value, current: &Value) -> Vec<String> {
@@ -27,7 +29,7 @@ fn lost_fields(path: &str, released: &Value, current: &Value) -> Vec<String> {
 
 #[test]
 fn every_released_field_survives_decoding() {
-    for response in [RELEASE_3, RELEASE_4] {
+    for response in [RELEASE_3, RELEASE_4, RELEASE_5] {
         let status: ClusterStatus = serde_json::from_str(response).unwrap();
         let released: Value = serde_json::from_str(response).unwrap();
         assert_eq!(lost_fields("", &released, &serde_json::json!(status)), [""; 0]);

@@ -61,6 +61,12 @@ async fn release_3_is_upgraded_node_by_node_while_clients_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the program of release 4: deploy/test --extended"]
+async fn release_4_is_upgraded_node_by_node_while_clients_write() {
+    upgrade_node_by_node(&release_script(4)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the program of release 3: deploy/test --extended"]
 async fn release_3_shares_its_directories_with_upgraded_nodes() {
     let (test, _program) = start_old_release(&release_script(3)).await;
@@ -161,7 +167,7 @@ async fn restore_backup_of(release: u8) {
 fn release_script(release: u8) -> String {
     let program = cached(&format!("release-{release}/conclave"));
     let program = program.display();
-    if release == 2 {
+    if matches!(release, 2 | 4) {
         return format!("#!/bin/sh\nexec '{program}' \"$@\"\n");
     }
     if release == 3 {

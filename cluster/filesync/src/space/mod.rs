@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::files::{FilePath, FilesCommand, PreviousVersion, Retention};
 use conclave_cluster_state::{ClusterState, Command};
+use conclave_types::Feature;
 use tokio::time::Instant;
 
 use crate::{FileSync, FileSyncError, PACKS_DIR, run_blocking};
@@ -20,8 +21,6 @@ pub use report::{DeploymentSpace, KeptData, SpaceAction, SpaceBudget, SpaceRepor
 
 /// The directory of snapshot archives.
 const SNAPSHOTS_DIR: &str = "snapshots";
-/// Earlier releases treat a previous version without contents as damage.
-const HISTORY_RELEASE_VERSION: u32 = 5;
 /// This many paths of the maximum length fit into a Raft entry.
 const RELEASES_PER_COMMAND: usize = 200;
 /// The age that is assumed for the transfers of a node that does not report it. Such a node keeps its own copy of the
@@ -37,7 +36,7 @@ pub(crate) fn is_retained(state: &ClusterState, path: &FilePath, past: &Previous
     if area == PACKS_DIR.as_bytes() || past.retention == Retention::Released {
         return false;
     }
-    area != SNAPSHOTS_DIR.as_bytes() || state.cluster_version() < HISTORY_RELEASE_VERSION
+    area != SNAPSHOTS_DIR.as_bytes() || !state.supports(Feature::FileHistoryRelease)
 }
 
 impl FileSync {
@@ -72,7 +71,7 @@ impl FileSync {
 
     /// Returns whether the cluster version allows [`Self::release_versions`].
     pub fn can_release_versions(&self) -> bool {
-        self.consensus().state().borrow().cluster_version() >= HISTORY_RELEASE_VERSION
+        self.consensus().state().borrow().supports(Feature::FileHistoryRelease)
     }
 
     /// Gives up the contents of previous versions on all nodes.

@@ -11,6 +11,7 @@ use conclave_cluster_state::database::{ChangeKind, DatabaseState};
 use conclave_cluster_state::{NodeCondition, NodeId};
 use conclave_runtime::process::StartGuard;
 use conclave_runtime::{Backoff, FailureTimeout, Shutdown, Tasks, allow_blocking, progress};
+use conclave_types::Feature;
 use tokio::time::Instant;
 
 use super::decide::{DriverState, DriverView, Gates, Step, early_stream_end};
@@ -22,7 +23,7 @@ use super::settings_sync::SettingsSync;
 use super::stream_check::ServerSample;
 use super::{Shared, kept_data, repair};
 use crate::network::MIN_PROMOTION_TIME;
-use crate::{DatabaseError, FAST_FAILOVER_VERSION, SegmentSize};
+use crate::{DatabaseError, SegmentSize};
 
 /// Polling interval once the server has reached its goal. Urgent events wake the task earlier.
 const IDLE_TICK: Duration = Duration::from_millis(500);
@@ -298,8 +299,7 @@ impl DriverTask {
 
     /// Returns whether the standbys may connect to this candidate while it is being promoted.
     fn allows_early_following(&self, view: &DriverView<'_>, epoch: u64) -> bool {
-        // A standby of version 0.4 streams without comparing its WAL.
-        let all_compare = self.shared.state.borrow().cluster_version() >= FAST_FAILOVER_VERSION;
+        let all_compare = self.shared.state.borrow().supports(Feature::EarlyFollowing);
         let end = view.server.and_then(|server| early_stream_end(view.goal, server));
         all_compare && end.is_some() && view.database.upgrade_version(epoch).is_none()
     }

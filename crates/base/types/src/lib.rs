@@ -1,4 +1,4 @@
-//! Domain types that several crates share: IDs, states, event records and cron schedules.
+//! Domain types that several crates share: IDs, states, event records, cron schedules and cluster features.
 //!
 //! Values are parsed at the system boundary, so that internal code does not pass unvalidated strings. This crate
 //! depends on no other part of Conclave.
@@ -7,6 +7,7 @@ mod credential;
 mod cron;
 mod event;
 mod execution;
+mod feature;
 mod ids;
 mod install_token;
 mod operation;
@@ -18,14 +19,10 @@ pub use credential::Credential;
 pub use cron::{CronSchedule, CronSeconds, InvalidCron};
 pub use event::{EventKind, EventRecord};
 pub use execution::{ExecutionStatus, UnknownExecutionStatus};
+pub use feature::{CLUSTER_VERSION, Feature};
 pub use ids::{ExecutionId, GraphId, OperationId};
 pub use install_token::InstallToken;
 pub use operation::{OperationState, UnknownOperationState};
 pub use plugin::{Package, Wagon};
 pub use secret_url::{SecretUrl, mask_url_credentials};
 pub use webhook_format::WebhookFormat;
-
-/// The newest cluster version that this build supports (docs/operations/upgrades.md). Each release that stores anything
-/// new increases it. A feature compares the cluster's version with a fixed number, never with this constant, which
-/// would disable the feature again during the next upgrade.
-pub const CLUSTER_VERSION: u32 = 5;

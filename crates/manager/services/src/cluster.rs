@@ -7,7 +7,7 @@ use conclave_model::{
     LocalService, Manager, ManagerFilters, NodeChecks, RefreshDatabaseNodes, RollingRestart, ServiceNode, Status,
     StatusOptions, Version,
 };
-use conclave_types::Credential;
+use conclave_types::{Credential, Feature};
 use futures::future::BoxFuture;
 
 use crate::{Error, Result, Session};
@@ -88,8 +88,8 @@ pub trait ClusterView: Send + Sync {
     async fn remove(&self, name: &str) -> Result<(), ClusterError>;
     /// Drains a node and moves its roles to another one, or lets it take work again.
     async fn set_drained(&self, name: &str, is_drained: bool) -> Result<(), ClusterError>;
-    /// Returns the version that all nodes support.
-    fn cluster_version(&self) -> u32;
+    /// Returns whether the upgrade that introduced a feature has been finalized.
+    fn supports(&self, feature: Feature) -> bool;
     /// Returns the state of the latest rolling restart.
     fn rolling_restart(&self) -> Option<RollingRestart>;
     /// Starts a rolling restart, which continues while this node restarts.

@@ -3,14 +3,12 @@
 use conclave_model::{JsonObject, SecretKey, SecretSettings, TenantName, non_empty};
 use conclave_secrets::{ProviderOptions, SecretError, ValueType};
 use conclave_store::{EncryptedValueKind, ProviderRow, SecretRow, SecretSource, StoreError};
+use conclave_types::Feature;
 use serde_json::Value;
 
 use crate::secret_schema::validate_and_serialize;
 use crate::secrets::location;
 use crate::{Error, Result, Session};
-
-/// Older nodes return every value of a provider as a string.
-const JSON_VALUES_CLUSTER_VERSION: u32 = 5;
 
 impl Session {
     /// Returns the source that a request gives to a secret, or `None` if the source does not change.
@@ -98,7 +96,7 @@ impl Session {
 
     /// Returns the value type of a new secret.
     pub(crate) fn default_value_type(&self) -> ValueType {
-        if self.cluster.cluster_version() < JSON_VALUES_CLUSTER_VERSION {
+        if !self.cluster.supports(Feature::JsonSecretValues) {
             ValueType::String
         } else {
             ValueType::Json

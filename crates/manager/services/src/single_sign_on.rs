@@ -3,12 +3,10 @@
 use conclave_auth::OidcError;
 use conclave_model::{CreateOidcLink, OidcLink, OidcSettings, Username};
 use conclave_store::{AccountSource, UserRow};
+use conclave_types::Feature;
 
 use crate::users::reject_bootstrap_admin;
 use crate::{Error, Result, Session};
-
-/// Older nodes would let a linked user set a password, and create tokens that never expire.
-const MIN_CLUSTER_VERSION: u32 = 4;
 
 impl From<OidcError> for Error {
     fn from(error: OidcError) -> Self {
@@ -27,7 +25,7 @@ impl Session {
     }
 
     pub async fn oidc_enable(&self, request: OidcSettings) -> Result<OidcSettings> {
-        if self.cluster.cluster_version() < MIN_CLUSTER_VERSION {
+        if !self.cluster.supports(Feature::SingleSignOn) {
             return Err(Error::illegal_action(
                 "single sign-on needs all nodes to be upgraded; see `conclave status`",
             ));

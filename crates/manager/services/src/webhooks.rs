@@ -8,7 +8,7 @@ use conclave_model::{
 use conclave_net::{HttpsClient, TrustedCas, WebhookFailure, WebhookMessage, WebhookReceiver};
 use conclave_runtime::clock;
 use conclave_store::{EncryptedValueKind, NewWebhook, StoreError, StoredWebhook};
-use conclave_types::{Credential, SecretUrl, WebhookFormat};
+use conclave_types::{Credential, Feature, SecretUrl, WebhookFormat};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -22,8 +22,6 @@ const DEFAULT_EVENTS: [WebhookEventType; 2] = [WebhookEventType::ExecutionFailed
 /// Every event of the tenant is compared with the filters, so their size is limited.
 const MAX_FILTER_ITEMS: usize = 50;
 const MAX_FILTER_LENGTH: usize = 600;
-/// Older nodes cannot list a webhook in the format `teams`, and would ignore `ca_cert`.
-const TEAMS_AND_CA_CLUSTER_VERSION: u32 = 5;
 const MAX_CA_CERT_BYTES: usize = 64 << 10;
 const PATH_SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
@@ -61,7 +59,7 @@ impl Session {
         let labels = labels.collect::<Result<Vec<_>>>()?;
         let ca_cert = request.ca_cert.filter(|pem| !pem.is_empty());
         let needs_upgrade = request.format == WebhookFormat::Teams || ca_cert.is_some();
-        if needs_upgrade && self.cluster.cluster_version() < TEAMS_AND_CA_CLUSTER_VERSION {
+        if needs_upgrade && !self.cluster.supports(Feature::TeamsAndCaWebhooks) {
             return Err(Error::illegal_action(
                 "the format `teams` and `ca_cert` need the upgrade to be finalized; see `conclave status`",
             ));

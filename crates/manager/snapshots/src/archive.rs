@@ -7,6 +7,7 @@ use std::io::{Seek, Write};
 use std::path::Path;
 
 use conclave_store::TableSchema;
+use conclave_types::Feature;
 use serde::{Deserialize, Serialize};
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
@@ -17,8 +18,6 @@ use crate::SnapshotError;
 const FORMAT_VERSION: u32 = 2;
 /// The format that also has the directories of deployments as plain files, which version 0.4 needs.
 const PLAIN_FILES_FORMAT: u32 = 1;
-/// The first cluster version in which every node can restore trees.
-const TREES_CLUSTER_VERSION: u32 = 5;
 pub(crate) const ENTRIES_FILE: &str = "entries.json";
 pub(crate) const METADATA_FILE: &str = "metadata.json";
 pub(crate) const DATABASE_DIR: &str = "record";
@@ -46,7 +45,7 @@ pub(crate) struct Table {
 
 /// Returns whether version 0.4 may have to restore a snapshot of this dump.
 pub(crate) fn needs_plain_files(database: &conclave_store::DumpReader) -> bool {
-    database.cluster_version() < TREES_CLUSTER_VERSION
+    !Feature::SnapshotTrees.is_enabled_in(database.cluster_version())
 }
 
 impl Metadata {

@@ -6,14 +6,16 @@
 use std::net::Ipv4Addr;
 
 use conclave_model::{AuditSubject, Username};
+use conclave_types::Feature;
 use jiff::Timestamp;
 
 use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
 use crate::external_identities::{self as identities, LDAP_ISSUER};
+use crate::schema::Finalized;
 use crate::{AccountSource, AuditRecord, LoginRefusal, Store, StoreError, WritableCluster};
 
-const MAY_LINK: &str = "(SELECT finalized >= 5 FROM upgrades.state)";
+const MAY_LINK: Finalized = Finalized(Feature::LdapLinks);
 /// The number of characters of an entry's ID that distinguish a newcomer's account from a leaver's.
 const SUFFIX_LENGTH: usize = 8;
 

@@ -4,8 +4,10 @@
 //! or changes something belongs in [`FINAL_MIGRATIONS`]. A build therefore accepts migrations that it does not know,
 //! unless a newer version has been finalized. See docs/development/stored-data.md.
 
+use std::fmt;
 use std::time::Duration;
 
+use conclave_types::Feature;
 use refinery::{Migration, Runner, Target};
 use tokio::time::Instant;
 use tokio_postgres::Client;
@@ -27,6 +29,15 @@ const FINAL_MIGRATIONS: &[(u32, &str)] = &[];
 const MIGRATION_LOCK: i64 = 0x434f_4e43_4c41_5645;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The SQL condition that the upgrade which introduced a feature has been finalized.
+pub(crate) struct Finalized(pub(crate) Feature);
+
+impl fmt::Display for Finalized {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "(SELECT finalized >= {} FROM upgrades.state)", self.0.since())
+    }
+}
 
 /// The migrations of a release.
 #[derive(Clone)]

@@ -1,10 +1,11 @@
 //! The encrypted secret values that have reached each deployment. The deployment's mask is built from them.
 
 use conclave_model::{DeploymentId, SecretKey, TenantName, Username};
-use conclave_types::{ExecutionId, GraphId};
+use conclave_types::{ExecutionId, Feature, GraphId};
 use serde_json::{Value, json};
 
 use crate::authority::Bookkeeping;
+use crate::schema::Finalized;
 use crate::{EncryptedValueKind, EncryptedValueLocation, Store, StoreError};
 
 /// The names under which protected and other values are encrypted. Version 0.4 knows only the first. It skips the other
@@ -14,7 +15,7 @@ const ORDINARY_LOCATION: &str = "ordinary secret of a deployment";
 /// Beyond this total, a value that is neither hidden nor private is masked only in the execution that has read it.
 const MAX_ORDINARY_BYTES: usize = 1 << 20;
 /// SQL condition: no earlier release, which records fewer values, can run again.
-pub(crate) const IS_RECORDING_COMPLETE: &str = "(SELECT finalized >= 5 FROM upgrades.state)";
+pub(crate) const IS_RECORDING_COMPLETE: Finalized = Finalized(Feature::UsedSecretRecords);
 
 /// An object that identifies a deployment, and thereby a mask.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -1,30 +1,33 @@
 //! The cluster's figures about executions, deployments and webhooks. They contain no name that a user has chosen.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use conclave_model::{HealthStatus, PolicyState};
-use conclave_types::ExecutionStatus;
+use conclave_types::{ExecutionStatus, Feature};
 use serde::Deserialize;
 
 use crate::authority::Bookkeeping;
 use crate::connection::decode;
+use crate::execution_states::ENDED;
+use crate::schema::Finalized;
 use crate::{HostCache, Store, StoreError};
 
-const STATISTICS_SQL: &str = concat!(
-    "
+const HAS_COUNTS: Finalized = Finalized(Feature::HealthCounts);
+
+static STATISTICS_SQL: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "
     WITH active AS (
         SELECT status, greatest(created_at, scheduled_for, resumed_at) AS since,
             status IN ('queued', 'pending') OR status = 'scheduled' AND scheduled_for <= now() AS is_queued
-        FROM executions WHERE status NOT IN ",
-    ended!(),
-    "),
+        FROM executions WHERE status NOT IN {ENDED}),
     pending AS (SELECT created_at FROM health.webhook_deliveries WHERE state = 'pending'),
-    -- Until the upgrade is finalized, the leader may be of version 0.4, which does not maintain the counts.
     statuses AS (
-        SELECT status, count(*) FROM health.deployments WHERE (SELECT finalized < 5 FROM upgrades.state) GROUP BY 1
+        SELECT status, count(*) FROM health.deployments WHERE NOT {HAS_COUNTS} GROUP BY 1
         UNION ALL
         SELECT ($1::text[])[urgency + 1], sum(count) FROM health.summary_counts
-        WHERE facet = health.facet('') AND (SELECT finalized >= 5 FROM upgrades.state) GROUP BY 1)
+        WHERE facet = health.facet('') AND {HAS_COUNTS} GROUP BY 1)
     SELECT jsonb_build_object(
         'results', ARRAY(SELECT to_jsonb(r) FROM (
             SELECT workflow, status, duration, sum(count) AS count, sum(seconds) AS seconds
@@ -33,14 +36,15 @@ const STATISTICS_SQL: &str = concat!(
         'queued', (SELECT count(*) FROM active WHERE is_queued),
         'queue_age_seconds', (SELECT greatest(extract(epoch FROM now() - min(since)), 0)::bigint FROM active
             WHERE is_queued),
-        'deployments', (SELECT coalesce(jsonb_object_agg(status, count), '{}') FROM statuses),
+        'deployments', (SELECT coalesce(jsonb_object_agg(status, count), '{{}}') FROM statuses),
         'nonresponsive_agents', (SELECT count(*) FROM overdue_agents WHERE is_silent_host),
         'pending_deliveries', (SELECT count(*) FROM pending),
         'delivery_age_seconds',
             (SELECT greatest(extract(epoch FROM now() - min(created_at)), 0)::bigint FROM pending)),
         (SELECT count(*) FROM overdue_agents WHERE state = 'nonresponsive') AS silent_agents,
         health.has_policies() OR (SELECT min(queue) FROM health.agent_contacts) IS NOT NULL AS has_hosts"
-);
+    )
+});
 
 const HOST_COUNTS_SQL: &str = "SELECT jsonb_build_object(
         'policies', ARRAY(SELECT state FROM policy_states WHERE deployment_row_id = d.row_id),
@@ -115,7 +119,7 @@ impl Store {
     /// Fails if the database cannot be read.
     pub async fn work_statistics(&self, cache: &mut HostCache<HostCounts>) -> Result<WorkStatistics, StoreError> {
         let statuses: Vec<&str> = HealthStatus::ALL.iter().map(HealthStatus::as_str).collect();
-        let row = self.client().await?.read_one(STATISTICS_SQL, &[&statuses]).await?;
+        let row = self.client().await?.read_one(&STATISTICS_SQL, &[&statuses]).await?;
         let mut statistics: WorkStatistics = decode(&row)?;
         if row.get("has_hosts") {
             self.refresh_host_cache(cache, HOST_COUNTS_SQL, decode).await?;

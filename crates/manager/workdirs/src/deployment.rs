@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use conclave_filesync::{CheckMode, FileSyncError, parse_path, run_blocking, summarize_files};
 use conclave_operations::{Area, DirectoryName};
 use conclave_trees::{Checkout, CommitReport, Purpose};
+use conclave_types::Feature;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -16,9 +17,6 @@ use crate::failures::CommitFailures;
 use crate::state_dir::StateDir;
 use crate::storage::{DeploymentKey, RESOURCES, Storage, StoredDirectories};
 use crate::{Lease, Result, Workdirs, WorkdirsOptions, quarantine};
-
-/// Version 0.4 cannot create a snapshot of a directory with a name that is not UTF-8.
-const BINARY_NAMES_VERSION: u32 = 5;
 
 pub(crate) struct Deployment {
     shared: Arc<WorkdirsOptions>,
@@ -217,8 +215,8 @@ impl Deployment {
             directories.path(Area::Work, &self.name),
         ))?;
         let failed = |action| FileSyncError::system(action, self.state.path());
-        let cluster_version = self.shared.files.consensus().state().borrow().cluster_version();
-        if cluster_version >= BINARY_NAMES_VERSION {
+        let cluster = self.shared.files.consensus().state();
+        if cluster.borrow().supports(Feature::BinaryFileNames) {
             self.state.allow_binary_names().map_err(failed("write to"))?;
         }
         let generation = if others.is_empty() {

@@ -9,6 +9,7 @@ use conclave_cluster_state::{Command, NodeRecord};
 use conclave_consensus::AdminClient;
 use conclave_runtime::{FailureTimeout, Retry, Shutdown, clock};
 use conclave_status::{DrillLock, DrillReport, FaultWindow, SignedDrillReport};
+use conclave_types::Feature;
 use jiff::Timestamp;
 use tokio::sync::{Mutex, watch};
 use uuid::Uuid;
@@ -142,7 +143,7 @@ impl<'a> Recorder<'a> {
             };
             self.commit(report.store_command(slot, signed)).await?;
         }
-        if self.initial.cluster_version < 5 {
+        if !Feature::SignedDrillReports.is_enabled_in(self.initial.cluster_version) {
             self.commit(report.legacy_store_command()).await?;
         }
         Ok(())

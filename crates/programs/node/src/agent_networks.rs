@@ -7,9 +7,7 @@ use conclave_config::NodeConfig;
 use conclave_consensus::Consensus;
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
-
-/// An earlier manager would respond to a heartbeat with the addresses of the default network.
-const FIRST_CLUSTER_VERSION: u32 = 5;
+use conclave_types::Feature;
 
 struct NetworkReport {
     consensus: Consensus,
@@ -21,7 +19,7 @@ impl Work for NetworkReport {
         let state = self.consensus.state().borrow().clone();
         let setting = NODE_NETWORKS.of(self.consensus.me());
         let stored = state.setting(&setting)?.unwrap_or_default();
-        if stored != self.networks && state.cluster_version() >= FIRST_CLUSTER_VERSION {
+        if stored != self.networks && state.supports(Feature::AgentNetworks) {
             self.consensus.propose(setting.put(&self.networks)).await?;
         }
         Ok(Round::Done)

@@ -14,7 +14,7 @@ use self::workload::Workload;
 use super::rollback::{assert_start_is_refused, wait_for_upgrade};
 use super::upgrades::{assert_no_writes_lost_during, install_script, start, wait_healthy};
 
-const PREVIOUS_VERSION: u32 = 4;
+const PREVIOUS_VERSION: u32 = CLUSTER_VERSION - 1;
 
 #[derive(Clone, Copy)]
 enum Release {
@@ -47,6 +47,15 @@ fn run(test: &TestCluster, arguments: &[&str]) -> Value {
     test.conclave(1, arguments).unwrap_or_else(|error| test.fail(&error))
 }
 
+/// Moves the leadership to node 2 and back, while only that node runs the other release.
+async fn hand_over_between_releases(test: &TestCluster) {
+    for node in [1, 2, 1] {
+        run(test, &["cluster", "set-active", &format!("node{node}")]);
+        wait_healthy(test).await;
+        assert_eq!(test.leader(3).await, Some(node));
+    }
+}
+
 /// Restarts the nodes one by one, while a client writes and an operation runs. That operation must start only once.
 async fn restart_under_work(test: &TestCluster, name: &str) {
     println!("restarting the nodes: {name}");
@@ -67,6 +76,9 @@ async fn restart_under_work(test: &TestCluster, name: &str) {
             test.stop(node).await;
             start(test, node).await;
             wait_healthy(test).await;
+            if node == 2 {
+                hand_over_between_releases(test).await;
+            }
             for via_node in 1..=3 {
                 runs += 1;
                 let count = format!("echo >> runs; [ $(wc -l < runs) = {runs} ]");

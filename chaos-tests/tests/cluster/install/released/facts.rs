@@ -1,4 +1,4 @@
-//! The checks that releases 2 to 4 share. `facts.json` holds the API's lists as the release returned them.
+//! The checks that releases 2 and later share. `facts.json` holds the API's lists as the release returned them.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +12,22 @@ use serde_json::{Map, Value, json};
 use super::{TIMEOUT, assert_succeeds, assert_token_is_valid, get};
 
 #[derive(Deserialize)]
-struct Facts {
+pub(super) struct Facts {
     api_token: String,
     consul_token: String,
     /// The ID of a failed `install` execution, by tenant.
     resumable: BTreeMap<String, String>,
     /// The items of each list, by "TENANT ROUTE".
     objects: BTreeMap<String, Vec<Value>>,
+    /// The Consul session that holds a lock. Releases before 5 have none.
+    pub(super) session: Option<String>,
+}
+
+impl Facts {
+    pub(super) fn read(release: u8) -> Self {
+        let file = package_dir().join(format!("released/{release}/facts.json"));
+        serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap()
+    }
 }
 
 /// Returns whether `new` has every field of `old` with the same value. Later builds may add fields.
@@ -125,9 +134,9 @@ async fn settings_and_consul_keys_are_unchanged(test: &TestCluster, facts: &Fact
 
 /// Starts this build on the data of a release, and checks that the data is complete and usable.
 pub(super) async fn open_and_check(number: u8, config: Map<String, Value>) -> TestCluster {
-    let release = package_dir().join(format!("released/{number}"));
-    let facts: Facts = serde_json::from_slice(&std::fs::read(release.join("facts.json")).unwrap()).unwrap();
-    let test = TestCluster::from_archive(&release.join("cluster.tar.xz"), config).await;
+    let facts = Facts::read(number);
+    let archive = package_dir().join(format!("released/{number}/cluster.tar.xz"));
+    let test = TestCluster::from_archive(&archive, config).await;
     objects_are_unchanged(&test, &facts).await;
     for (tenant, failed_install) in &facts.resumable {
         tenant_is_usable(&test.client(3).in_tenant(tenant), tenant, failed_install).await;

@@ -5,6 +5,7 @@ mod release_1;
 mod release_2;
 mod release_3;
 mod release_4;
+mod release_5;
 
 use std::time::Duration;
 
@@ -28,6 +29,20 @@ fn can_open_releases() -> bool {
 async fn get(client: &RestClient, path: &str) -> Value {
     let response = call(client, "GET", &format!("/api/v3.1/{path}"), Value::Null).await;
     response.unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// Runs a command on node 3, and returns the text that it prints.
+fn output_of(test: &TestCluster, arguments: &[&str]) -> String {
+    let mut command = test.cluster.command(3);
+    command.args(arguments).arg("--config");
+    let output = command
+        .arg(test.cluster.layout().node(3).config_file())
+        .output()
+        .unwrap();
+    if !output.status.success() {
+        test.fail(&String::from_utf8_lossy(&output.stderr));
+    }
+    String::from_utf8(output.stdout).unwrap()
 }
 
 async fn assert_succeeds(client: &RestClient, execution: &str) {

@@ -18,16 +18,20 @@ async fn stored_data_is_complete_and_usable() {
     if !super::can_open_releases() {
         return;
     }
+    let test = open_and_check_additions(4).await;
+    check_updates_keep_reinstalling(&test).await;
+}
+
+/// Checks the data of a release up to the kinds that release 4 added, and waits until the upgrade is finalized.
+pub(super) async fn open_and_check_additions(release: u8) -> TestCluster {
     let receiver = Receiver::start_at(WEBHOOK_ADDRESS);
-    let test = open_and_check(4, serde_json::Map::new()).await;
+    let test = open_and_check(release, serde_json::Map::new()).await;
     check_additions(&test).await;
 
     let uninstall = json!({"deployment_id": "protected", "workflow_id": "uninstall"});
     let api = test.api(3);
     api.assert_rejected("POST /executions", uninstall, &["deletion_protected_error"])
         .await;
-
-    check_updates_keep_reinstalling(&test).await;
 
     let blue = Api(test.client(3).in_tenant("blue"));
     blue.send("POST /webhooks/kept/test", json!({})).await;
@@ -36,6 +40,7 @@ async fn stored_data_is_complete_and_usable() {
         .await
         .assert_signed("secret of the released webhook");
     wait_for_upgrade(&test, "cluster_version", json!(CLUSTER_VERSION)).await;
+    test
 }
 
 #[tokio::test(flavor = "multi_thread")]

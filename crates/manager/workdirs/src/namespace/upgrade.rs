@@ -1,11 +1,9 @@
 //! Refuses snapshots during an upgrade from release 3 or earlier.
 
 use conclave_store::StoreError;
+use conclave_types::Feature;
 
 use super::ResourceTree;
-
-/// The first cluster version in which every node stores directories as trees.
-const TREES_VERSION: u32 = 4;
 
 impl ResourceTree {
     /// Checks that no node of an earlier release can take a snapshot's job, or change directories outside the database.
@@ -13,8 +11,8 @@ impl ResourceTree {
     /// # Errors
     /// [`StoreError::Conflict`] until the last such node is upgraded or removed.
     pub async fn require_upgraded_nodes(&self) -> Result<(), StoreError> {
-        let version = self.storage.files.consensus().state().borrow().cluster_version();
-        if version >= TREES_VERSION {
+        let cluster = self.storage.files.consensus().state();
+        if cluster.borrow().supports(Feature::DirectoryTrees) {
             return Ok(());
         }
         // This node may be the last one, and may not have recorded its own upgrade yet.

@@ -5,11 +5,9 @@ use conclave_cluster_state::database_identity::DatabaseToken;
 use conclave_cluster_state::settings::{DATABASE_LINEAGE, DATABASE_TOKEN, SettingError};
 use conclave_status::{CauseCode, Problem};
 use conclave_store::DatabaseIdentity;
+use conclave_types::Feature;
 
 use super::file_plan::has_uploads;
-
-/// The first cluster version whose nodes all mark their database.
-const MARKED_SINCE_VERSION: u32 = 5;
 
 /// The result of comparing a database with the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,7 +80,7 @@ impl ExpectedDatabase {
         Ok(Self {
             cluster_id: state.facts().map(|facts| facts.cluster_id.clone()).unwrap_or_default(),
             token,
-            is_upgrading: state.cluster_version() < MARKED_SINCE_VERSION,
+            is_upgrading: !state.supports(Feature::DatabaseIdentity),
             has_uploads: token.is_none() && has_uploads(state.files()),
         })
     }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use conclave_cluster_state::configuration::FIRST_CLUSTER_VERSION;
 use conclave_cluster_state::settings::NODE_RETENTION;
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_config::{ConfigFile, NodeConfig, SettingsCopy};
@@ -12,6 +11,7 @@ use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
 use conclave_status::NodeReport;
 use conclave_status_api::StatusCollector;
+use conclave_types::Feature;
 use serde_json::Value;
 
 use super::agreement::{disagreement, effective_retention, node_retention};
@@ -49,7 +49,7 @@ impl LiveSettings {
 /// The parts of the state whose change makes a round due.
 #[derive(Default, PartialEq)]
 struct Inputs {
-    cluster_version: u32,
+    has_cluster_settings: bool,
     revision: u64,
     members: Vec<(NodeId, Option<Value>)>,
 }
@@ -58,7 +58,7 @@ impl Inputs {
     fn read(state: &ClusterState) -> Self {
         let member = |id: &NodeId| (*id, state.settings().get(NODE_RETENTION.of(id).key()).cloned());
         Self {
-            cluster_version: state.cluster_version(),
+            has_cluster_settings: state.supports(Feature::ClusterSettings),
             revision: state.configuration_revision(),
             members: state.nodes().keys().map(member).collect(),
         }
@@ -95,7 +95,7 @@ impl Work for SettingsSync {
     }
 
     fn next_delay(&self) -> Option<Duration> {
-        (self.inputs.cluster_version < FIRST_CLUSTER_VERSION).then_some(UPGRADE_INTERVAL)
+        (!self.inputs.has_cluster_settings).then_some(UPGRADE_INTERVAL)
     }
 }
 
@@ -104,7 +104,7 @@ impl SettingsSync {
     async fn apply_and_compare(&self) -> Result<Option<String>> {
         // The state of a node that has just started can be older than its copy of the settings.
         let state = self.consensus.linearizable().await?;
-        if state.cluster_version() < FIRST_CLUSTER_VERSION {
+        if !state.supports(Feature::ClusterSettings) {
             return Ok(self.compare_reports().await);
         }
         let settings = ClusterSettings::read(&state, &self.live.cluster_key)?;

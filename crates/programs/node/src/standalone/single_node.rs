@@ -4,6 +4,7 @@ use conclave_config::NodeConfig;
 use conclave_model::{Backup, ClusterLogLine, NodeChecks, RollingRestart};
 use conclave_net::NodeIdentity;
 use conclave_services::{BrokerView, ClusterError, ClusterView, Invitation, NodeView};
+use conclave_types::Feature;
 
 pub(super) struct SingleNode {
     identity: NodeIdentity,
@@ -29,8 +30,8 @@ fn no_cluster() -> ClusterError {
 
 #[async_trait::async_trait]
 impl ClusterView for SingleNode {
-    fn cluster_version(&self) -> u32 {
-        conclave_types::CLUSTER_VERSION
+    fn supports(&self, _: Feature) -> bool {
+        true
     }
 
     async fn nodes(&self) -> Vec<NodeView> {

@@ -5,7 +5,6 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_backup::BackupTarget;
-use conclave_cluster_state::configuration::FIRST_CLUSTER_VERSION;
 use conclave_cluster_state::settings::{BACKUP_TARGET, CONFIGURATION, NODE_RETENTION};
 use conclave_cluster_state::{ClusterState, Rejection};
 use conclave_config::{ConfigFile, Key, NodeConfig};
@@ -14,6 +13,7 @@ use conclave_net::{ClusterKey, PublicCertificate};
 use conclave_node::settings::{ClusterSettings, HIDDEN, node_retention, shortened_retention};
 use conclave_postgres::parameters::Parameters;
 use conclave_runtime::clock;
+use conclave_types::Feature;
 use nix::unistd::{Uid, User};
 use serde_json::{Value, json};
 
@@ -156,7 +156,7 @@ impl<'a> Change<'a> {
             return Ok(());
         }
         let current = self.state.cluster_version();
-        let needed = FIRST_CLUSTER_VERSION;
+        let needed = Feature::ClusterSettings.since();
         ensure!(current >= needed, Rejection::NeedsClusterVersion { needed, current });
 
         let temporary = tempfile::tempdir_in(&self.config.data_dir).context("create a directory in data_dir")?;
