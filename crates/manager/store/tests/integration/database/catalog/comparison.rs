@@ -2,7 +2,7 @@
 //!
 //! The comparison accepts only the changes that it knows to be safe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// One line of the output of `describe.sql`.
 struct Object<'a> {
@@ -64,8 +64,10 @@ pub(super) struct Incompatibility {
     pub(super) reason: &'static str,
 }
 
-pub(super) fn incompatibilities(released: &str, current: &str) -> Vec<Incompatibility> {
+/// Compares two catalogs. `whole_rows` lists the relations that the released version reads with `*`.
+pub(super) fn incompatibilities(released: &str, whole_rows: &str, current: &str) -> Vec<Incompatibility> {
     let comparison = Comparison {
+        read_as_whole_rows: whole_rows.lines().filter_map(|line| line.split(" | ").next()).collect(),
         released: Catalog::parse(released),
         current: Catalog::parse(current),
     };
@@ -92,6 +94,7 @@ pub(super) fn incompatibilities(released: &str, current: &str) -> Vec<Incompatib
 }
 
 struct Comparison<'a> {
+    read_as_whole_rows: BTreeSet<&'a str>,
     released: Catalog<'a>,
     current: Catalog<'a>,
 }
@@ -123,6 +126,9 @@ impl Comparison<'_> {
         match object.kind {
             // A default would follow these words.
             "column" if object.definition.ends_with(" NOT NULL") => Err("the released version inserts no value for it"),
+            "column" if self.read_as_whole_rows.contains(object.owner) => {
+                Err("it changes the result of a `*` in the released version; its whole_rows.txt names the files")
+            }
             "column" => Ok(()),
             "index" if !object.definition.starts_with("UNIQUE") => Ok(()),
             "function" => Err("an overload can make the calls of the released version ambiguous"),

@@ -2,6 +2,7 @@
 //! (docs/development/stored-data.md).
 
 mod comparison;
+mod whole_rows;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,40 +18,14 @@ use super::clock::connect;
 
 /// The objects whose change the comparison rejects, although the previous release works with it. Each needs a comment
 /// that says why. Recording a release empties the list.
-const REVIEWED_CHANGES: &[&str] = &[
-    // These triggers only insert into a new table without keys, so they cannot fail a deletion.
-    "directories.heads trigger record_deletion",
-    "tenants trigger record_deletion",
-    // These triggers only add and merge rows of `health.stale_marks`, and never wait for a lock.
-    "deployments trigger stale_health",
-    "executions trigger changed_health",
-    "executions trigger stale_health",
-    "health.deployments trigger stale_health",
-    "inter_deployment_dependencies trigger stale_health",
-    "node_instances trigger changed_health",
-    "node_instances trigger stale_health",
-    "operations trigger changed_health",
-    "operations trigger stale_health",
-    "health.deployments trigger merge_marks",
-    // These triggers write only to new tables, and lock only a row that belongs to the changed agent.
-    "agents trigger changed_hosts",
-    "deployments trigger changed_hosts",
-    "node_instances trigger changed_hosts",
-    "policy_firings trigger changed_hosts",
-    // These triggers only notify a channel to which the previous release does not listen.
-    "deployments trigger announce_work",
-    "execution_schedules trigger announce_work",
-    "health.webhook_deliveries trigger announce_work",
-    "log_bundles trigger announce_work",
-    "plugin_states trigger announce_work",
-    "plugins_updates trigger announce_work",
-    // These triggers do nothing in the sessions of the previous release.
-    "executions trigger hooks",
-    "executions trigger queued_hooks",
-];
+const REVIEWED_CHANGES: &[&str] = &[];
 
 fn package_dir() -> PathBuf {
     std::env::var_os("CARGO_MANIFEST_DIR").unwrap().into()
+}
+
+fn release_dir(version: u32) -> PathBuf {
+    package_dir().join(format!("../../../chaos-tests/released/{version}"))
 }
 
 fn read(path: &Path) -> String {
@@ -79,19 +54,25 @@ fn assert_same_lines(old: &str, new: &str, advice: &str) {
     assert!(difference.is_empty(), "the schema has changed:\n{difference}{advice}");
 }
 
+fn assert_golden_file(name: &str, current: &str) {
+    let path = package_dir().join(name);
+    if std::env::var_os("CONCLAVE_WRITE").is_some() {
+        std::fs::write(&path, current).unwrap();
+    }
+    assert_same_lines(&read(&path), current, "Rerun this test with CONCLAVE_WRITE=1.");
+}
+
 #[tokio::test]
 async fn the_checked_in_schema_is_current() {
-    let current = catalog_at(CLUSTER_VERSION).await;
-    let path = package_dir().join("schema.txt");
-    if std::env::var_os("CONCLAVE_WRITE").is_some() {
-        std::fs::write(&path, &current).unwrap();
-    }
-    assert_same_lines(&read(&path), &current, "Rerun this test with CONCLAVE_WRITE=1.");
+    let catalog = catalog_at(CLUSTER_VERSION).await;
+    assert_golden_file("schema.txt", &catalog);
+    let relations: BTreeSet<&str> = catalog.lines().filter_map(|line| line.split(" | ").next()).collect();
+    let whole_rows = whole_rows::describe(&package_dir().join("src"), |name| relations.contains(name));
+    assert_golden_file("whole_rows.txt", &whole_rows);
 }
 
 #[tokio::test]
 async fn the_previous_release_can_use_the_schema_until_the_finalization() {
-    let release_dir = |version: u32| package_dir().join(format!("../../../chaos-tests/released/{version}"));
     let is_released = release_dir(CLUSTER_VERSION).exists();
     let version = if is_released {
         CLUSTER_VERSION
@@ -108,7 +89,8 @@ async fn the_previous_release_can_use_the_schema_until_the_finalization() {
         );
     }
 
-    let mut found = incompatibilities(&released, &current);
+    let whole_rows = read(&release_dir(version).join("whole_rows.txt"));
+    let mut found = incompatibilities(&released, &whole_rows, &current);
     for reviewed in REVIEWED_CHANGES {
         let is_needed = found.iter().any(|change| change.object == *reviewed);
         assert!(is_needed, "remove {reviewed:?} from REVIEWED_CHANGES");
@@ -152,6 +134,10 @@ const REJECTED: &[(&str, &str)] = &[
     ("CREATE FUNCTION twice(bigint) RETURNS int RETURN 0", "ambiguous"),
     ("ALTER TABLE sites ADD region text NOT NULL", "no value"),
     ("ALTER TABLE sites ADD region text NOT NULL DEFAULT NULL", "no value"),
+    ("ALTER TABLE directories.objects ADD region text", "`*`"),
+    ("ALTER TABLE executions ADD region text NOT NULL DEFAULT ''", "`*`"),
+    ("ALTER TABLE health.summaries ADD region text", "`*`"),
+    ("ALTER TABLE recovery.identity ADD region text", "`*`"),
     ("CREATE UNIQUE INDEX ON sites (latitude)", "writes"),
     ("ALTER TABLE places ADD UNIQUE (latitude)", "writes"),
     ("ALTER TABLE places ADD CHECK (latitude > 0) NOT VALID", "writes"),
@@ -208,6 +194,7 @@ async fn migrations_are_judged_by_their_effect_on_the_catalog() {
         CREATE VIEW numbers AS SELECT 1 AS one";
     client.batch_execute(examples).await.unwrap();
     let before = describe(&client).await;
+    let whole_rows = read(&release_dir(5).join("whole_rows.txt"));
     let judge = async |migration: &str| {
         client
             .batch_execute(&format!("BEGIN; {migration}"))
@@ -216,7 +203,7 @@ async fn migrations_are_judged_by_their_effect_on_the_catalog() {
         let after = describe(&client).await;
         client.batch_execute("ROLLBACK").await.unwrap();
         assert!(before != after, "the catalog does not show {migration}");
-        incompatibilities(&before, &after)
+        incompatibilities(&before, &whole_rows, &after)
     };
     for (migration, reason) in REJECTED {
         let found = judge(migration).await;
