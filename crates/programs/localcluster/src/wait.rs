@@ -1,6 +1,6 @@
 //! Waits for the nodes to start, for as long as they make progress.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// servers.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval at which a slow wait inspects the nodes' logs and files, and reports its state.
+/// Interval at which a slow wait inspects the nodes' logs and files. The first inspection is reported.
 const INSPECT_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of log lines that an error quotes.
 const TAIL_LINES: usize = 12;
@@ -51,7 +51,7 @@ impl Progress for Silent {
 }
 
 impl LocalCluster {
-    /// Waits until the REST API serves and all nodes are healthy, and reports the state of slow steps.
+    /// Waits until the REST API serves and all nodes are healthy, and reports slow steps.
     ///
     /// # Errors
     /// [`UpError::Stalled`] after two minutes without progress, or [`UpError::Program`] if the manager of `node1`
@@ -185,12 +185,15 @@ impl LocalCluster {
             let now = started.elapsed();
             detector.record_message(&state, now);
             if now >= next_inspection {
-                next_inspection = now + INSPECT_INTERVAL;
-                progress.step(&format!("still waiting for {step} ({state})"));
                 self.inspect_nodes(&mut detector, now);
-                for servers in self.server_statuses(number).await.unwrap_or_default() {
-                    detector.record_servers(&servers, now);
+                let nodes = self.server_statuses(number).await.unwrap_or_default();
+                for servers in &nodes {
+                    detector.record_servers(servers, now);
                 }
+                if next_inspection == INSPECT_INTERVAL {
+                    progress.step(&waiting_message(step, &nodes));
+                }
+                next_inspection = now + INSPECT_INTERVAL;
             }
             if detector.stalled_for(now) >= stall_timeout {
                 let step = format!("{step} ({state})");
@@ -230,6 +233,17 @@ impl LocalCluster {
     }
 }
 
+/// Names the servers that are starting, or else the step. Their errors are expected until then, so only the error of a
+/// stalled wait quotes them.
+fn waiting_message(step: &str, nodes: &[BTreeMap<String, StartStatus>]) -> String {
+    let starting = nodes.iter().flatten().filter(|(_, server)| server.starting);
+    let names: BTreeSet<&str> = starting.map(|(name, _)| name.as_str()).collect();
+    if names.is_empty() {
+        return format!("waiting for {step}");
+    }
+    format!("waiting for {} to start", Vec::from_iter(names).join(" and "))
+}
+
 /// Counts the entries in a directory recursively. Entries that disappear or cannot be read are skipped.
 fn count_files(dir: &Path) -> usize {
     let count_entry = |entry: std::fs::DirEntry| match entry.file_type() {
@@ -264,5 +278,32 @@ fn format_causes(status: &serde_json::Value) -> String {
         "no cause given".into()
     } else {
         list.iter().map(text).collect::<Vec<_>>().join("; ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(is_broker_starting: bool) -> BTreeMap<String, StartStatus> {
+        let server = |starting| StartStatus {
+            starting,
+            failures: 0,
+            last_failure: None,
+        };
+        BTreeMap::from([
+            ("postgres".into(), server(false)),
+            ("rabbitmq".into(), server(is_broker_starting)),
+        ])
+    }
+
+    #[test]
+    fn a_slow_start_names_each_starting_server_once() {
+        let message = |nodes: &[_]| waiting_message("all nodes", nodes);
+        assert_eq!(
+            message(&[node(true), node(false), node(true)]),
+            "waiting for rabbitmq to start"
+        );
+        assert_eq!(message(&[node(false)]), "waiting for all nodes");
     }
 }
