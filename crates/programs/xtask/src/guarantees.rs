@@ -1,6 +1,5 @@
-//! Checks that each guarantee in the manual names a test, and that every named test exists.
+//! Checks that each guarantee in the manual names a test, and that CI runs every named test.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -12,21 +11,38 @@ const PAGE: &str = "docs/guarantees.md";
 const HEADING: &str = "## Guarantees";
 /// The code spans that follow these words in a guarantee are the names of test functions.
 const TESTS_LABEL: &str = "Tested by";
+/// The only named test that may be in an extended suite. It needs a build of the previous release.
+const ROLLBACK_TEST: &str = "a_held_upgrade_is_rolled_back_and_repeated_under_running_work";
 
-/// Returns a message for each guarantee without a test, and for each test that the repository lacks.
+#[derive(Debug, PartialEq)]
+struct Test {
+    name: String,
+    is_ignored: bool,
+}
+
+/// Prints the named tests, one on each line. `deploy/test --all` never omits them.
+pub(crate) fn print_tests() -> Result<()> {
+    let page = std::fs::read_to_string(PAGE).with_context(|| format!("read {PAGE}"))?;
+    for name in guarantees(&page).into_iter().flat_map(named_tests) {
+        println!("{name}");
+    }
+    Ok(())
+}
+
+/// Returns a message for each guarantee without a test, and for each test that the repository lacks or CI skips.
 pub(crate) fn check(root: &Path) -> Result<Vec<String>> {
-    let mut tests = BTreeSet::new();
+    let mut tests = Vec::new();
     for file in links::list_files(root)? {
         if file.extension().is_some_and(|extension| extension == "rs") {
             let source = std::fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
-            tests.extend(test_names(&source));
+            tests.extend(tests_in(&source));
         }
     }
     let page = std::fs::read_to_string(root.join(PAGE)).with_context(|| format!("read {PAGE}"))?;
     Ok(check_page(&page, &tests))
 }
 
-fn check_page(page: &str, tests: &BTreeSet<String>) -> Vec<String> {
+fn check_page(page: &str, tests: &[Test]) -> Vec<String> {
     let guarantees = guarantees(page);
     if guarantees.is_empty() {
         return vec![format!("{PAGE} has no list below the heading \"{HEADING}\"")];
@@ -39,8 +55,12 @@ fn check_page(page: &str, tests: &BTreeSet<String>) -> Vec<String> {
             violations.push(format!("{PAGE}: add \"{TESTS_LABEL} `NAME`\" to: {first_line}"));
         }
         for name in names {
-            if !tests.contains(name) {
+            // Several modules can have a test of this name.
+            let matching: Vec<&Test> = tests.iter().filter(|test| test.name == name).collect();
+            if matching.is_empty() {
                 violations.push(format!("{PAGE}: the test `{name}` does not exist"));
+            } else if name != ROLLBACK_TEST && matching.iter().any(|test| test.is_ignored) {
+                violations.push(format!("{PAGE}: CI skips the test `{name}`; remove its #[ignore]"));
             }
         }
     }
@@ -61,40 +81,69 @@ fn named_tests(guarantee: &str) -> Vec<&str> {
     list.split('`').skip(1).step_by(2).collect()
 }
 
-/// Returns the names of the functions that have a test attribute.
-fn test_names(source: &str) -> Vec<String> {
-    let mut names = Vec::new();
+/// Returns the functions that have a test attribute.
+fn tests_in(source: &str) -> Vec<Test> {
+    let mut tests = Vec::new();
     let mut is_test = false;
+    let mut is_ignored = false;
     for line in source.lines().map(str::trim_start) {
         is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
+        is_ignored |= line.starts_with("#[") && line.contains("ignore");
         let Some(signature) = line.trim_start_matches("async ").strip_prefix("fn ") else {
             continue;
         };
         if is_test {
-            let name = signature.split('(').next().unwrap_or_default();
-            names.push(name.to_owned());
+            let name = signature.split('(').next().unwrap_or_default().to_owned();
+            tests.push(Test { name, is_ignored });
         }
         is_test = false;
+        is_ignored = false;
     }
-    names
+    tests
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn test(name: &str, is_ignored: bool) -> Test {
+        let name = name.to_owned();
+        Test { name, is_ignored }
+    }
+
     #[test]
     fn only_functions_with_a_test_attribute_are_tests() {
         let source = "#[test]\nfn plain() {}\nfn helper() {}\n// #[test]\nfn disabled() {}\n\
-            #[tokio::test(start_paused = true)]\n#[ignore]\n    async fn extended() {}";
-        assert_eq!(test_names(source), ["plain", "extended"]);
+            #[tokio::test(start_paused = true)]\n#[ignore]\n    async fn extended() {}\n\
+            #[test]\nfn next() {}\n#[cfg_attr(unix, ignore)]\n#[test]\nfn conditional() {}";
+        let expected = [
+            test("plain", false),
+            test("extended", true),
+            test("next", false),
+            test("conditional", true),
+        ];
+        assert_eq!(tests_in(source), expected);
+    }
+
+    #[test]
+    fn only_the_rollback_test_may_be_ignored() {
+        let page = format!("## Guarantees\n\n- Data is kept. Tested by `{ROLLBACK_TEST}`, `regular` and `shared`.\n");
+        let tests = [
+            test(ROLLBACK_TEST, true),
+            test("regular", false),
+            test("shared", false),
+            test("shared", true),
+            test("unnamed", true),
+        ];
+        let expected = ["docs/guarantees.md: CI skips the test `shared`; remove its #[ignore]"];
+        assert_eq!(check_page(&page, &tests), expected);
     }
 
     #[test]
     fn missing_tests_and_untested_guarantees_are_reported() {
         let page = "## Guarantees\n\n- A `key` is kept. Tested by `present` and\n  `renamed`.\n\n\
             ### Other `topic`\n\n- Nothing is lost.\n\n## Known limits\n\n- Disks fail.\n";
-        let tests = BTreeSet::from(["present".to_owned()]);
+        let tests = [test("present", false)];
         let expected = [
             "docs/guarantees.md: the test `renamed` does not exist",
             "docs/guarantees.md: add \"Tested by `NAME`\" to: Nothing is lost.",
@@ -104,7 +153,7 @@ mod tests {
 
     #[test]
     fn page_without_guarantees_is_reported() {
-        let violations = check_page("## Promises\n\n- Nothing is lost.\n", &BTreeSet::new());
+        let violations = check_page("## Promises\n\n- Nothing is lost.\n", &[]);
         assert_eq!(violations.len(), 1);
         assert!(violations[0].contains(HEADING), "{violations:?}");
     }

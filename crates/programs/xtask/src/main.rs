@@ -22,6 +22,8 @@ struct Arguments {
 enum Command {
     /// Check the house rules that the compiler does not know.
     Tidy,
+    /// List the tests that docs/guarantees.md names.
+    GuaranteeTests,
     /// Run the blueprint corpus.
     #[command(subcommand)]
     Corpus(corpus::Command),
@@ -32,6 +34,7 @@ enum Command {
 fn main() -> anyhow::Result<()> {
     match Arguments::parse().command {
         Command::Tidy => tidy::run(),
+        Command::GuaranteeTests => guarantees::print_tests(),
         Command::Corpus(command) => corpus::execute(command),
         Command::Time(options) => time::run(&options),
     }

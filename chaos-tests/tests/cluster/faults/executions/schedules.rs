@@ -50,7 +50,6 @@ async fn each_occurrence_starts_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "extended suite `full`; the test above and `occurrence_starts_once_with_concurrent_managers` cover it"]
 async fn each_occurrence_starts_once_despite_node_loss() {
     check_schedules(TestCluster::minimal(3).await, &[2, 3]).await;
 }

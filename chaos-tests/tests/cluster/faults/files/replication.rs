@@ -214,7 +214,6 @@ fn check_commands(test: &TestCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "extended suite `full`; the tests and the simulation of `filesync` cover killed nodes"]
 async fn killed_node_leaves_no_lost_or_partial_files() {
     let test = TestCluster::minimal(3).await;
     let large = pseudo_random_bytes(1, 48 << 20);
