@@ -7,7 +7,10 @@ cache="${XDG_CACHE_HOME:-$HOME/.cache}/conclave"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$cache/target}"
 # With these options, each dependency has the same features whichever packages are built beside conclave-cli. Cargo would
 # otherwise compile it again for each selection.
-shared_features=(--features conclave-cli/shared-build)
+build_options=(--features conclave-cli/shared-build)
+
+# Adds the settings of deploy/optimized.toml to later development builds. Cargo keeps the artifacts of both kinds.
+optimize_build() { build_options=(--features conclave-cli/shared-build --config "$repository/deploy/optimized.toml"); }
 
 say() { printf '\033[1m%s\033[0m\n' "$*" >&2; }
 
@@ -134,8 +137,8 @@ need_wheels() {
 
 # The development build, whose artifacts deploy/test shares.
 build_development_programs() {
-    say "building (about half an hour on two cores the first time)"
-    build_with "${shared_features[@]}"
+    say "building (10 to 20 minutes on two cores the first time)"
+    build_with "${build_options[@]}"
 }
 
 # Sets $programs to a directory with `conclave`, `conclave-local` and the load generators, all optimized. If
@@ -143,13 +146,14 @@ build_development_programs() {
 need_bench_programs() {
     local build=(cargo build --quiet --manifest-path "$repository/Cargo.toml" --features conclave-chaos-tests/benchmarks)
     need_cargo
+    optimize_build
     say "building"
     if [ -z "${CONCLAVE_PROGRAM-}" ]; then
         "${build[@]}" --release -p conclave-cli -p conclave-localcluster -p conclave-chaos-tests
         programs="$CARGO_TARGET_DIR/release"
         return
     fi
-    "${build[@]}" --workspace "${shared_features[@]}" --bins
+    "${build[@]}" --workspace "${build_options[@]}" --bins
     programs="$cache/bench-programs"
     install -D -t "$programs" "$CARGO_TARGET_DIR"/debug/{conclave-local,*-bench} "$CONCLAVE_PROGRAM"{,-agent}
 }
@@ -196,6 +200,15 @@ need_operations_python() {
     local root="$cache" python=python3
     [ "$(id -u)" -ne 0 ] || { root=/var/cache/conclave && python=/usr/bin/python3; }
     cache="$root" python="$python" need_listed_packages operations-7.0.5 crates/manager/plugins/src/base-packages.txt
+}
+
+# Installs the servers and the Python packages that a node runs, and `cfy`.
+need_node_programs() {
+    need_packages postgresql rabbitmq-server util-linux python3-venv influxdb
+    # `conclave drill` cuts the network with nftables, which needs root.
+    [ "$(id -u)" -ne 0 ] || need_packages nftables
+    need_operations_python
+    python=/usr/bin/python3 need_cfy
 }
 
 # Prints a Python 2.7, which Debian no longer has; nothing where there is none.
@@ -278,9 +291,9 @@ need_release() {
     # The releases share their dependencies' artifacts. New file times make cargo rebuild the release's own crates.
     git -C "$repository" archive "$2" | tar -x --touch -C "$dir/source"
     # With the same profiles, each dependency is compiled once, and a benchmark compares only the code. The profiles end
-    # both manifests. Only the simulations need optimized project crates in the development build.
+    # both manifests. The development build optimizes none of the project's crates.
     sed -i '/^\[profile\./,$d' "$dir/source/Cargo.toml"
-    sed -n '/^conclave-.*opt-level = 1$/d; /^\[profile\./,$p' "$repository/Cargo.toml" >> "$dir/source/Cargo.toml"
+    sed -n '/^conclave-.*opt-level = 1,/d; /^\[profile\./,$p' "$repository/Cargo.toml" >> "$dir/source/Cargo.toml"
     CARGO_INCREMENTAL=0 CARGO_TARGET_DIR="$cache/target-releases" \
         cargo build --quiet --manifest-path "$dir/source/Cargo.toml" --workspace --bin conclave --profile "$profile"
     cp --remove-destination "$cache/target-releases/$output/conclave" "$dir/conclave.new"
