@@ -16,7 +16,7 @@ pub fn python_program(environment: &str, program: &str) -> PathBuf {
     let path = cache_dir().join(environment).join("bin").join(program);
     assert!(
         path.exists(),
-        "{} does not exist: run `deploy/test` to create it",
+        "{} does not exist: run the test with `deploy/test --only`, which creates it",
         path.display()
     );
     path
