@@ -10,7 +10,7 @@ use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::settings::RAFT_TERM_SKIPS;
 use conclave_proto::consensus as proto;
 use conclave_runtime::Tasks;
-use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
 
 use super::{ProcessId, Protection};
 use crate::Consensus;
@@ -19,6 +19,7 @@ use crate::Consensus;
 pub(super) const MIN_SKIP: u64 = 1000;
 const MAX_RECORDS: usize = 16;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the number of terms to skip. It is random, so that two starts from the same image use different terms.
 pub(super) fn skip_length(process: ProcessId) -> u64 {
@@ -41,9 +42,11 @@ pub(super) fn recorded(state: &ClusterState) -> Vec<proto::LogId> {
 }
 
 pub(crate) fn start(consensus: Consensus, tasks: &Tasks) {
-    let job = Job::new("raft term skips")
-        .every(CHECK_INTERVAL)
-        .only_while(consensus.leader_condition());
+    // The membership job waits on the leadership channel. Tokio wakes the waiters of one channel in a random order, so
+    // a second waiter in this crate would make the simulations irreproducible.
+    let leadership = consensus.leadership();
+    let is_leader = Condition::poll(LEADERSHIP_POLL_INTERVAL, move || leadership.borrow().is_leader);
+    let job = Job::new("raft term skips").every(CHECK_INTERVAL).only_while(is_leader);
     let recorder = SkipRecorder {
         consensus,
         checked_term: None,
