@@ -3,18 +3,17 @@
 use std::io;
 use std::path::PathBuf;
 
-/// An error from the write-ahead log.
+/// An error from the write-ahead log. The message includes the cause, because Raft keeps only the text of an error.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
     /// An I/O operation failed.
-    #[error("{path}: {what} failed")]
+    #[error("{path}: {what} failed: {cause}")]
     Io {
         /// The action that failed.
         what: &'static str,
         /// The file or directory.
         path: PathBuf,
-        #[source]
-        source: io::Error,
+        cause: io::Error,
     },
     /// Durable data is corrupt or missing. The node must not continue with the remaining data.
     #[error("{path} is damaged at byte {offset}: {reason}")]
@@ -32,25 +31,39 @@ pub enum WalError {
     #[error("a frame of {0} bytes is too large")]
     TooLarge(usize),
     /// The visitor returned an error for a recovered frame.
-    #[error("a recovered frame could not be used")]
-    Rejected(#[source] io::Error),
+    #[error("a recovered frame could not be used: {0}")]
+    Rejected(io::Error),
 }
 
 impl WalError {
     pub(crate) fn io(what: &'static str, path: &std::path::Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
-        move |source| Self::Io { what, path, source }
+        move |cause| Self::Io { what, path, cause }
     }
 }
 
 impl From<WalError> for io::Error {
     fn from(error: WalError) -> Self {
         let kind = match &error {
-            WalError::Io { source, .. } | WalError::Rejected(source) => source.kind(),
+            WalError::Io { cause, .. } | WalError::Rejected(cause) => cause.kind(),
             WalError::Corrupt { .. } => io::ErrorKind::InvalidData,
             WalError::Poisoned => io::ErrorKind::Other,
             WalError::TooLarge(_) => io::ErrorKind::InvalidInput,
         };
         io::Error::new(kind, error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_message_includes_the_cause() {
+        let full = io::Error::from(io::ErrorKind::StorageFull);
+        let expected = format!("raft/1.wal: write failed: {full}");
+        let error = io::Error::from(WalError::io("write", "raft/1.wal".as_ref())(full));
+        assert_eq!(error.to_string(), expected);
+        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     }
 }

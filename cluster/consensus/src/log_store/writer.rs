@@ -40,10 +40,9 @@ mod kind {
     pub(super) const PURGED: u8 = 5;
 }
 
-/// A failed write or sync. It can be cloned, because every write of a batch reports the same error. The message
-/// includes the chain of causes.
+/// A failed write or sync. It can be cloned, because every write of a batch reports the same error.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("{}", describe(.0))]
+#[error("{0}")]
 pub(super) struct WriteError(Arc<io::Error>);
 
 impl WriteError {
@@ -261,7 +260,7 @@ impl Writer {
         }
         if let Err(error) = self.rotate() {
             // The `Wal` is now poisoned, so the next write fails and reports the error to Raft.
-            tracing::error!(error = describe(&error), "failed to start a new Raft log segment");
+            tracing::error!(%error, "failed to start a new Raft log segment");
         }
     }
 
@@ -296,10 +295,7 @@ impl Writer {
         if let Some((first, _)) = self.segments.front()
             && let Err(error) = self.wal.release_before(*first)
         {
-            tracing::warn!(
-                error = describe(&io::Error::from(error)),
-                "failed to remove old Raft log segments; will retry later"
-            );
+            tracing::warn!(%error, "failed to remove old Raft log segments; will retry later");
         }
     }
 }
@@ -322,17 +318,6 @@ impl Writer {
         self.acknowledge(batch);
         self.rotate_if_full();
     }
-}
-
-/// Formats an error with its chain of causes.
-fn describe(error: &io::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.get_ref().and_then(|inner| inner.source());
-    while let Some(cause) = next {
-        text = format!("{text}: {cause}");
-        next = cause.source();
-    }
-    text
 }
 
 /// Rebuilds the log from its frames at startup.
