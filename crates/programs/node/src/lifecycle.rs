@@ -105,7 +105,6 @@ async fn run_until(
 ) -> Result<ExitReason> {
     conclave_net::install_crypto_provider();
     let preflight = Preflight::check(&config, config_file)?;
-    let listeners = Listeners::bind(&config).await?;
     let identity = NodeIdentity::load(&identity_dir(&config.data_dir)).with_context(|| {
         format!(
             "{} has no node identity: run `conclave cluster init` or `conclave cluster join` first",
@@ -113,6 +112,8 @@ async fn run_until(
         )
     })?;
     let _dir = DataDirectoryLock::acquire_as(&config.data_dir, config.max_cluster_version())?;
+    // The lock comes first, so that a second start names the running manager, and not one of its ports.
+    let listeners = Listeners::bind(&config).await?;
     check_name(&config, &identity)?;
     check_data_dir_access(&config)?;
     tracing::info!(

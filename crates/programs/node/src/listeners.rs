@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use conclave_config::NodeConfig;
 use conclave_gossip::Gossip;
 use conclave_net::{NetError, ServerTls, bind, serve};
@@ -76,7 +76,8 @@ async fn bind_port(key: &'static str, address: IpAddr, port: u16) -> Result<TcpL
             NetError::Listen { source, .. } => bind_advice(key, source.kind()),
             _ => key.to_owned(),
         };
-        anyhow::Error::new(error).context(advice)
+        // The error's own message includes its source, which a chain of causes would repeat.
+        anyhow!("{advice}: {error}")
     })
 }
 
@@ -112,6 +113,7 @@ mod tests {
             text.starts_with("ports.rest: the port is in use") && text.contains(&address.to_string()),
             "{text}"
         );
+        assert_eq!(text.matches("os error").count(), 1, "{text}");
         let elsewhere = bind_port("ports.rest", [192, 0, 2, 1].into(), 8443).await.unwrap_err();
         assert!(format!("{elsewhere:#}").starts_with("node.address"), "{elsewhere:#}");
     }
