@@ -330,12 +330,17 @@ async fn upstream(context: &ListenerContext, mut stream: UnixStream, from_server
     let Some((node, mut peer)) = connection else {
         return;
     };
-    if from_server && !context.driver.may_stream(node).await {
+    let mut upstream_changed = std::pin::pin!(async {
+        let _closed_or_stopping = gates.wait_for(|gates| gates.upstream != Some(node)).await;
+    });
+    // The check asks the upstream, which may never respond. That must not delay the connection to its successor.
+    let may_stream = tokio::select! {
+        may_stream = async { !from_server || context.driver.may_stream(node).await } => may_stream,
+        () = &mut upstream_changed => false,
+    };
+    if !may_stream {
         return;
     }
-    let upstream_changed = async {
-        let _closed_or_stopping = gates.wait_for(|gates| gates.upstream != Some(node)).await;
-    };
     forward_bidirectional(&mut stream, &mut peer, upstream_changed, shutdown).await;
 }
 
