@@ -68,8 +68,8 @@ full_run() {
 
     stage "tests of the short run" run_built_tests 'default()'
     stage "linters" deploy/lint
-    stage "unit tests of the lifetime test" \
-        /usr/bin/python3 -B -m unittest discover --start-directory chaos-tests/lifetime/tests --top-level-directory chaos-tests
+    stage "unit tests of the lifetime test" /usr/bin/python3 -B -m unittest discover \
+        --start-directory chaos-tests/lifetime/tests --top-level-directory chaos-tests
     run_corpus_tests
     stage "tests of the crates and of the guarantees" run_built_tests "all() - default() - ($sliced)"
     run_slices "$sliced"

@@ -3,7 +3,7 @@
     select_tests.py ARGUMENT ...   prints Cargo's options for these test programs, on a second line the options
                                    for the programs that they start, and on a third whether a simulation among them
                                    needs deploy/optimized.toml
-    select_tests.py --verify       reads the JSON of `cargo nextest list`, and fails if a test would not be found or built
+    select_tests.py --verify       reads the JSON of `cargo nextest list`, and fails if a test could not be selected
 
 The selection may be too large, but never too small: nextest still applies the filters.
 """

@@ -17,8 +17,8 @@ print_cpu_times() {
     say "CPU seconds of the run and of its five most expensive tests (all are in $times):"
     awk -v run="the whole run, with the shared servers" '
         index($0, run) { total += $1; next }
-        ++tests <= 5 { top = top "\n" $0 }
-        END { if (total) printf "%9.2f  %s", total, run; print top }' "$times" >&2
+        ++tests <= 5 { top = top $0 "\n" }
+        END { if (total) printf "%9.2f  %s\n", total, run; printf "%s", top }' "$times" >&2
 }
 
 # Takes the exit status of the run.
@@ -31,5 +31,7 @@ print_report() {
     passed=$(wc -l < "$CONCLAVE_TEST_RUN_DIR/passed")
     rm -r "$CONCLAVE_TEST_RUN_DIR"
     [ "$started" -eq 0 ] || echo "$passed passed, $((started - passed)) failed"
-    [ "$1" -eq 0 ] || [ "$started" -ne "$passed" ] || say "The run failed outside of the tests, or was interrupted; see above."
+    if [ "$1" -ne 0 ] && [ "$started" -eq "$passed" ]; then
+        say "The run failed outside of the tests, or was interrupted; see above."
+    fi
 }

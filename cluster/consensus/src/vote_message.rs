@@ -1,8 +1,8 @@
 //! The request for a vote or a pre-vote, in the form that every release sends.
 //!
-//! An election that a leader has asked for, a leadership transfer, need not wait for that leader's lease. openraft names
-//! the leader in the request, but version 0.5 understands only a flag. The flag is enough: a transfer's election is
-//! always in the next term, and a term has one leader.
+//! An election that a leader has asked for, a leadership transfer, need not wait for that leader's lease. openraft
+//! names the leader in the request, but version 0.5 understands only a flag. The flag is enough: a transfer's election
+//! is always in the next term, and a term has one leader.
 
 use openraft::raft::VoteRequest;
 use serde::{Deserialize, Serialize};
