@@ -21,10 +21,12 @@ mod error;
 mod frame;
 mod memory;
 pub mod recovery;
+mod salvage;
 mod wal;
 
 pub use disk::{Disk, DiskFile, OsDisk};
 pub use error::WalError;
 pub use frame::{FRAME_BYTES_MAX, Frame};
 pub use memory::MemoryDisk;
+pub use salvage::salvage;
 pub use wal::{Options, Wal};

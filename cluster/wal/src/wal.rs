@@ -253,12 +253,12 @@ impl Wal {
     }
 }
 
-fn segment_path(dir: &Path, number: u64) -> PathBuf {
+pub(crate) fn segment_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:020}{SUFFIX}"))
 }
 
 /// Returns the sorted segment numbers, and checks that they are consecutive.
-fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalError> {
+pub(crate) fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalError> {
     let names = disk.list(dir).map_err(WalError::io("list", dir))?;
     let mut numbers: Vec<u64> = names
         .iter()
@@ -288,7 +288,7 @@ fn new_segment(disk: &dyn Disk, dir: &Path, number: u64, epoch: u64) -> Result<B
     Ok(file)
 }
 
-fn read_all(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
+pub(crate) fn read_all(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
     let length = usize::try_from(file.len()?).map_err(io::Error::other)?;
     let mut bytes = vec![0; length];
     let read = file.read_at(0, &mut bytes)?;
