@@ -65,6 +65,7 @@ impl MinVersion for DatabaseCommand {
                 ChangeKind::Failover | ChangeKind::Switchover(_) | ChangeKind::QuorumMembers(_) => UNVERSIONED,
             },
             Self::SkipTimelines { .. } => Feature::TimelineSkips.since(),
+            Self::AddMember { .. } => Feature::DataNodes.since(),
             Self::Bootstrap { .. }
             | Self::Switchover { .. }
             | Self::Upgrade { .. }

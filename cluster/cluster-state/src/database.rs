@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::NodeId;
+use crate::{NodeId, Quorum};
 
 /// A byte position in the write-ahead log (WAL). It is displayed in PostgreSQL's format: `16/B374D848`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -62,13 +62,12 @@ impl ReplicationConfig {
     /// Returns how many standbys must acknowledge a commit so that, with the primary, a majority of `size` quorum
     /// members has it.
     pub fn required_acks(size: usize) -> u32 {
-        u32::try_from(size / 2).unwrap_or(u32::MAX)
+        u32::try_from(Quorum::of(size).majority() - 1).unwrap_or(u32::MAX)
     }
 
-    /// Returns the size of a majority of the quorum members. Any such majority has at least one copy of every
-    /// acknowledged commit.
-    pub fn majority(&self) -> usize {
-        self.quorum_members.len() / 2 + 1
+    /// Returns the thresholds of the quorum members.
+    pub fn quorum(&self) -> Quorum {
+        Quorum::of(self.quorum_members.len())
     }
 }
 
@@ -208,6 +207,14 @@ pub enum DatabaseCommand {
     },
     /// Makes later elections allocate timelines above `last`, which another cluster has used in the backup target.
     SkipTimelines { last: u32 },
+    /// Adds a node to an even number of quorum members at once. This needs no probe commit, because every majority of
+    /// the old members is also one of the new members. A chosen candidate continues in its epoch. Otherwise the primary
+    /// continues in a new one, which ends a change of the quorum members.
+    AddMember {
+        /// The highest claimed epoch.
+        epoch: u64,
+        node: NodeId,
+    },
 }
 
 /// The reason why a replication configuration change was rejected.
@@ -392,7 +399,33 @@ impl DatabaseState {
                 self.last_timeline = self.last_timeline.max(last);
                 Ok(())
             }
+            DatabaseCommand::AddMember { epoch, node } => self.add_member(epoch, node),
         }
+    }
+
+    fn add_member(&mut self, epoch: u64, node: NodeId) -> Result<(), DatabaseRejection> {
+        let known = self.last_epoch;
+        if epoch != known {
+            return Err(DatabaseRejection::Superseded { given: epoch, known });
+        }
+        let config = self.replication_config.as_mut();
+        let config = config.ok_or(DatabaseRejection::NotBootstrapped)?;
+        let change = self.change.as_ref();
+        let has_candidate = change.is_some_and(|change| change.candidate.is_some());
+        let keeps_primary = change.is_none_or(|change| matches!(change.kind, ChangeKind::QuorumMembers(_)));
+        // An election may already have counted enough promises of the old members, which are too few for the new ones.
+        let is_electing = !has_candidate && !keeps_primary;
+        if is_electing || !config.quorum().has_free_seat() || config.quorum_members.contains(&node) {
+            let step = "add member".into();
+            return Err(DatabaseRejection::OutOfOrder { step, epoch });
+        }
+        config.quorum_members.insert(node);
+        if keeps_primary {
+            self.last_epoch += 1;
+            config.epoch = self.last_epoch;
+            self.change = None;
+        }
+        Ok(())
     }
 
     fn bootstrap(&mut self, primary: NodeId, system_id: String) -> Result<(), DatabaseRejection> {

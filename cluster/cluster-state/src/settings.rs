@@ -37,6 +37,12 @@ pub const NODE_NETWORKS: SettingFamily<BTreeMap<String, String>> = SettingFamily
 pub const NODE_MAC_ADDRESSES: SettingFamily<BTreeSet<String>> = SettingFamily::new("virtual_ip.mac_addresses.");
 /// The latest join request with a valid token, by node name.
 pub const JOIN_ATTEMPT: SettingFamily<JoinAttempt> = SettingFamily::new("history.join_attempt.");
+/// Whether each node has yet to copy the files after its join.
+pub const COPYING_FILES: SettingFamily<bool> = SettingFamily::new("members.copying_files.");
+/// The node that each node has joined to replace.
+pub const REPLACED_NODE: SettingFamily<NodeId> = SettingFamily::new("members.replaces.");
+/// The last node that had to stop counting before its removal.
+pub const LEAVING_NODE: Setting<NodeId> = Setting::new("members.leaving");
 /// The latest generation of member keys.
 pub const MEMBER_GENERATION: Setting<MemberGeneration> = Setting::new("members.generation");
 /// The ID of the generation that each node has.
@@ -236,6 +242,15 @@ impl<T: Serialize> Setting<T> {
         Command::PutSetting { key, value }
     }
 
+    /// Returns the command that stores a value if the setting still has the `expected` one.
+    pub fn swap(&self, expected: Option<&T>, value: &T) -> Command {
+        Command::SwapSetting {
+            key: self.key.to_string(),
+            expected: serde_json::json!(expected),
+            value: serde_json::json!(value),
+        }
+    }
+
     /// Returns the command that stores a value unless the setting has changed since `state`. Below cluster version 5,
     /// the nodes cannot check that, and the command stores the value unconditionally.
     pub fn put_if_unchanged(&self, state: &ClusterState, value: &T) -> Command {
@@ -322,6 +337,7 @@ impl ClusterState {
             self.virtual_ip().err(),
             self.virtual_ip_name().err(),
             self.setting(&MEMBER_GENERATION).err(),
+            self.setting(&LEAVING_NODE).err(),
             self.setting(&CLIENT_FACING_CA).err(),
             self.setting(&CLIENT_FACING_CA_REQUEST).err(),
             self.setting(&FAILOVER_PAUSED).err(),
@@ -364,6 +380,8 @@ impl ClusterState {
             self.setting(&NODE_MOVE.of(node)).err(),
             self.setting(&NODE_CONDITION.of(node)).err(),
             self.setting(&NODE_DRAINED.of(node)).err(),
+            self.setting(&COPYING_FILES.of(node)).err(),
+            self.setting(&REPLACED_NODE.of(node)).err(),
             self.setting(&DATABASE_REBUILD.of(node)).err(),
         ]
     }

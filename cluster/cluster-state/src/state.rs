@@ -1,11 +1,13 @@
 //! The cluster state and how proposals change it.
 
+use conclave_types::Feature;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::consul::ConsulState;
 use crate::database::DatabaseState;
 use crate::files::Manifest;
+use crate::settings::{COPYING_FILES, LEAVING_NODE};
 use crate::{
     Command, JoinToken, NodeId, NodeMove, NodePorts, NodeRecord, Proposal, Rejection, RequestId, Response, TokenId,
 };
@@ -182,9 +184,11 @@ impl ClusterState {
                     return Err(Rejection::NameTaken(node_name));
                 }
                 self.tokens.remove(&token);
-                Ok(Response::Registered(
-                    self.add_node(index, node_name, address, ports, at),
-                ))
+                let id = self.add_node(index, node_name, address, ports, at);
+                if self.supports(Feature::DataNodes) {
+                    self.settings.extend([COPYING_FILES.of(id).entry(&true)]);
+                }
+                Ok(Response::Registered(id))
             }
             Command::RemoveNode(id) => self.remove_node(index, id),
             Command::RemoveNodeAmong { node, members } => {
@@ -293,8 +297,31 @@ impl ClusterState {
             self.consul.set_member_liveness(index, &record.name, true);
         }
         self.tokens = OrdMap::new();
+        // The only node counts, whatever it was doing.
+        self.settings.remove(COPYING_FILES.of(me).key());
+        self.settings.remove(LEAVING_NODE.key());
         self.database.force_single_node(me);
         true
+    }
+
+    /// Makes a node a member under its own ID and name, in a state that has lost entries.
+    pub fn reinstate_node(&mut self, index: u64, record: NodeRecord) {
+        if self
+            .nodes
+            .get(&record.id)
+            .is_some_and(|known| known.name == record.name)
+        {
+            return;
+        }
+        // The loss of an earlier join shifts the later IDs.
+        let is_same = |known: &&NodeRecord| known.id == record.id || known.name == record.name;
+        for known in self.nodes.clone().values().filter(is_same) {
+            self.nodes.remove(&known.id);
+            self.consul.member_left(index, &known.name);
+        }
+        self.last_node_id = self.last_node_id.max(record.id.0);
+        self.consul.member_joined(index, &record);
+        self.nodes.insert(record.id, record);
     }
 
     /// Removes all files and their previous versions, for a state that is used without their contents.

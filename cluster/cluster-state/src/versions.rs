@@ -6,7 +6,7 @@ use conclave_types::Feature;
 use serde_json::Value;
 
 use crate::settings::{CLUSTER_VERSION, NODE_VERSION, UPGRADE_HELD};
-use crate::{ClusterState, NodeId};
+use crate::{ClusterState, NodeId, Quorum};
 
 /// The version of a cluster that releases 1 to 3 have created. They store none, and no node can go back to them.
 pub const UNVERSIONED: u32 = 3;
@@ -45,6 +45,21 @@ impl ClusterState {
         let oldest = self.nodes().keys().map(|node| self.node_version(*node)).min()?;
         let are_all_alive = self.nodes().values().all(|node| node.alive);
         (oldest > self.cluster_version() && are_all_alive && !self.is_upgrade_held()).then_some(oldest)
+    }
+
+    /// Returns what finalizing the current upgrade would change about the nodes that writes need, if anything.
+    pub fn finalization_notice(&self) -> Option<&'static str> {
+        let is_upgraded = |node: &NodeId| Feature::DataNodes.is_enabled_in(self.node_version(*node));
+        if self.supports(Feature::DataNodes) || !self.nodes().keys().any(is_upgraded) {
+            return None;
+        }
+        match self.nodes().len() {
+            2 => Some("both nodes store every write, and writes stop if either of them fails"),
+            size if Quorum::of(size).has_free_seat() => {
+                Some("every node votes, and each write needs one more copy; as many nodes can fail as before")
+            }
+            _ => None,
+        }
     }
 
     /// Returns whether a write would change the cluster version without being allowed to. A hold or a rollback may have
@@ -124,6 +139,17 @@ mod tests {
             assert_eq!(cluster.finalize(4), 5, "the version never falls");
             assert!(!cluster.0.can_roll_back());
         }
+    }
+
+    #[test]
+    fn two_nodes_get_a_notice_before_both_of_them_count() {
+        let mut cluster = Cluster::new(Some(5));
+        assert_eq!(cluster.0.finalization_notice(), None);
+        cluster.report(1, 6);
+        cluster.report(2, 6);
+        assert!(cluster.0.finalization_notice().unwrap().contains("writes stop"));
+        assert_eq!(cluster.finalize(6), 6);
+        assert_eq!(cluster.0.finalization_notice(), None);
     }
 
     #[test]

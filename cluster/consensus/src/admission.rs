@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::settings::{CONFIGURATION, JOIN_ATTEMPT};
+use conclave_cluster_state::settings::{CONFIGURATION, JOIN_ATTEMPT, REPLACED_NODE};
 use conclave_cluster_state::{
     ClusterState, Command, JoinAttempt, NodeId, NodePorts, NodeRecord, Rejection, Response, TokenId,
 };
@@ -14,9 +14,9 @@ use conclave_runtime::{Retry, clock};
 use conclave_types::Feature;
 use tonic::Status;
 
-use crate::ConsensusError;
 use crate::key_generations::NodeCertificates;
 use crate::server::{Service, internal};
+use crate::{ConsensusError, replacement};
 
 /// Timeout for a join request to obtain the current state from the leader. A member that has just joined does not know
 /// the leader yet.
@@ -57,14 +57,25 @@ impl Service {
             )));
         }
         let peer_port = ports.peer;
+        let mut replaced = replaced_node(&state, &request, &request_hash, registered)?;
         if let Some(node) = registered {
             // Automation may retry with a new token, which must not stay valid for another machine.
             if state.check_token(&id, &secret_hash, clock::now()).is_ok() {
                 self.commit_join_step(Command::RevokeToken(id)).await?;
             }
-            return self.issue_identity(&request, node.id, peer_port).await;
+            return self.issue_identity(&request, node.id, peer_port, replaced).await;
         }
-        if let Some(conflict) = conflict(state.nodes().values(), &request.node_name, &request.address, peer_port) {
+        let dead = replaced.filter(|old| !old.alive);
+        if let Some(running) = replaced.filter(|old| old.alive)
+            && conflict([running].into_iter(), &request.node_name, &request.address, peer_port).is_some()
+        {
+            return Err(Status::already_exists(format!(
+                "--replace: {} is still running, so its replacement needs another name and address",
+                running.name
+            )));
+        }
+        let staying = state.nodes().values().filter(|node| Some(*node) != dead);
+        if let Some(conflict) = conflict(staying, &request.node_name, &request.address, peer_port) {
             return Err(Status::already_exists(conflict));
         }
         if state.supports(Feature::JoinRecords)
@@ -78,6 +89,12 @@ impl Service {
             self.commit_join_step(JOIN_ATTEMPT.of(&request.node_name).put(&attempt))
                 .await?;
         }
+        if let Some(dead) = dead {
+            replacement::remove_dead(&self.member.consensus, dead).await?;
+            // The new node also takes over a replacement that the dead one had not finished.
+            let predecessor = state.data_nodes().replacements.get(&dead.id).copied();
+            replaced = predecessor.and_then(|id| state.nodes().get(&id));
+        }
         let command = Command::RegisterNode {
             token: id,
             secret_hash,
@@ -86,7 +103,7 @@ impl Service {
             ports,
         };
         match self.commit_join_step(command).await? {
-            Response::Registered(node_id) => self.issue_identity(&request, node_id, peer_port).await,
+            Response::Registered(node_id) => self.issue_identity(&request, node_id, peer_port, replaced).await,
             other => Err(internal(format!("unexpected response: {other:?}"))),
         }
     }
@@ -105,6 +122,7 @@ impl Service {
         request: &JoinRequest,
         node_id: NodeId,
         peer_port: u16,
+        replaced: Option<&NodeRecord>,
     ) -> Result<JoinResponse, Status> {
         let state = self.wait_for_node(node_id).await?;
         // Two concurrent joins both pass the earlier conflict check. If they conflict, the node with the higher ID is
@@ -116,6 +134,9 @@ impl Service {
             return Err(Status::already_exists(format!(
                 "{conflict}. The token has been used: create a new one"
             )));
+        }
+        if let Some(old) = replaced {
+            self.commit_join_step(REPLACED_NODE.of(node_id).put(&old.id)).await?;
         }
         let signed = NodeCertificates::new(&self.identity.cluster_key, &state, node_id, &request.csr)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -130,6 +151,7 @@ impl Service {
             member_certificate_pem: signed.member,
             generations: generations.into(),
             configuration: configuration.into(),
+            is_replacing: !request.replaces.is_empty(),
         })
     }
 
@@ -165,6 +187,28 @@ impl Service {
     }
 }
 
+/// Returns the node that a request has yet to replace. `registered` is the result of an earlier attempt.
+fn replaced_node<'a>(
+    state: &'a ClusterState,
+    request: &JoinRequest,
+    request_hash: &str,
+    registered: Option<&NodeRecord>,
+) -> Result<Option<&'a NodeRecord>, Status> {
+    let own_id = registered.map(|node| node.id);
+    let mut others = state.nodes().values().filter(|node| Some(node.id) != own_id);
+    let old = others.find(|node| node.name == request.replaces);
+    let attempt = state.setting(&JOIN_ATTEMPT.of(&request.node_name)).map_err(internal)?;
+    let is_retry = attempt.is_some_and(|attempt| attempt.request_hash == request_hash);
+    let is_recorded = |old: &NodeRecord| own_id.is_some() && state.data_nodes().replacement_of(old.id) == own_id;
+    match old {
+        _ if request.replaces.is_empty() => Ok(None),
+        // The earlier attempt has removed it.
+        None if is_retry => Ok(None),
+        Some(old) if is_recorded(old) => Ok(None),
+        _ => replacement::find(state, &request.replaces).map(Some),
+    }
+}
+
 fn unauthenticated(rejection: &Rejection) -> Status {
     Status::unauthenticated(rejection.to_string())
 }
@@ -177,8 +221,11 @@ fn conflict<'a>(
     address: &str,
     peer_port: u16,
 ) -> Option<String> {
-    let remove =
-        |name: &str| format!("if that node is permanently gone, remove it first: `conclave cluster remove {name}`");
+    let remove = |name: &str| {
+        format!(
+            "if that node is permanently gone, add `--replace {name}`, or run `conclave cluster remove {name}` first"
+        )
+    };
     nodes.find_map(|node| {
         if node.name == name {
             return Some(format!(

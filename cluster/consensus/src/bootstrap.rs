@@ -22,6 +22,8 @@ use crate::join_key::JoinKey;
 const FIRST_NODE_ID: u64 = 1;
 /// Timeout for a join request. Admission commits a proposal, which an election may delay.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Before it removes a node that is down, the member has all files checked.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Options for bootstrapping a new cluster.
 pub struct BootstrapOptions {
@@ -51,6 +53,8 @@ pub struct JoinOptions {
     pub token: Credential,
     /// `host:port` of the gRPC listener of any current member.
     pub peer: String,
+    /// The name of the node that this one replaces.
+    pub replaces: Option<String>,
 }
 
 /// Returns the directory in which a node's identity is stored.
@@ -153,11 +157,13 @@ pub async fn join_with_configuration(
         csr: key.signing_request.expose().to_owned(),
         ports: ports.into(),
         max_cluster_version: conclave_types::CLUSTER_VERSION,
+        replaces: options.replaces.clone().unwrap_or_default(),
     };
     let mut client = MembershipClient::new(join_channel(&token.ca_fingerprint, &options.peer)?);
     let rejected =
         |reason: String| ConsensusError::Setup(format!("{} did not admit this node: {reason}", options.peer));
-    let response = tokio::time::timeout(JOIN_TIMEOUT, client.join(request))
+    let timeout = options.replaces.as_ref().map_or(JOIN_TIMEOUT, |_| REPLACE_TIMEOUT);
+    let response = tokio::time::timeout(timeout, client.join(request))
         .await
         .map_err(|_| rejected("timed out waiting for a response; repeat the command".into()))?
         .map_err(|status| rejected(describe(&status)))?
@@ -186,6 +192,13 @@ pub async fn join_with_configuration(
     };
     identity.store(&identity_dir(&options.data_dir))?;
     JoinKey::remove(&options.data_dir);
+    if let Some(old) = options.replaces.as_ref().filter(|_| !response.is_replacing) {
+        return Err(ConsensusError::Setup(format!(
+            "this node has joined, but {} runs a release without --replace: start this node, and run `conclave \
+             cluster remove {old}` when it is healthy",
+            options.peer
+        )));
+    }
     if response.configuration.is_empty() {
         return Ok((identity, None));
     }

@@ -5,9 +5,9 @@ use conclave_cluster_state::{ClusterState, NodeId};
 
 use crate::{AdminClient, ConsensusError};
 
-/// Returns whether an operator has drained a node.
+/// Returns whether an operator has drained a node, or another node has taken its place.
 pub fn is_drained(state: &ClusterState, node: NodeId) -> bool {
-    state.setting_or_default(&NODE_DRAINED.of(node))
+    state.setting_or_default(&NODE_DRAINED.of(node)) || state.data_nodes().is_replaced(node)
 }
 
 impl AdminClient {

@@ -27,8 +27,9 @@ pub enum ConsensusError {
     #[error(
         "this node's Raft state is unusable: {0}. The node cannot start with it. Restart the node while all other \
          nodes are running, and it will fetch the state from them; or remove it (`conclave cluster remove` on \
-         another node), wipe its data_dir and join it again. If it was the only node, wipe its data_dir and \
-         restore from backups with `conclave cluster restore`, then `conclave backup restore`"
+         another node), wipe its data_dir and join it again. If it is the only node, keep its data_dir: `conclave \
+         backup restore` or `conclave cluster recover` continues without the damaged entries. Only a damaged \
+         snapshot needs `conclave cluster restore`"
     )]
     Damaged(String),
     /// A planned switchover did not complete. Steps that did complete are not rolled back.

@@ -10,7 +10,11 @@ use crate::{AdminClient, ConsensusError};
 
 /// Returns the nodes that should be neither the primary nor the leader.
 pub fn avoided_nodes(state: &ClusterState) -> BTreeSet<NodeId> {
-    state.nodes_with(|condition| condition.reason_to_avoid().is_some())
+    let mut avoided = state.nodes_with(|condition| condition.reason_to_avoid().is_some());
+    // The primary moves early, because a switchover would interrupt the replacement's copy.
+    let replacements = state.data_nodes().replacements.into_iter();
+    avoided.extend(replacements.filter_map(|(new, old)| (!state.has_never_started(new)).then_some(old)));
+    avoided
 }
 
 /// Returns whether an operator has paused automatic failover.

@@ -19,6 +19,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_cluster_state::Quorum;
 use conclave_runtime::{FailureTimeout, Shutdown};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
@@ -197,7 +198,7 @@ impl LeaderWatch {
             .filter(|yes| *yes)
             .count()
             + 1;
-        if confirmed <= view.voters / 2 {
+        if confirmed < Quorum::of(view.voters).majority() {
             return;
         }
         tracing::info!(leader = view.leader.id, confirmed, "{reason}; starting an election");

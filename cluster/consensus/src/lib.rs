@@ -48,6 +48,7 @@ mod raft_status;
 mod recovery;
 mod removal;
 mod repair;
+mod replacement;
 mod rpc;
 mod server;
 #[cfg(test)]
@@ -82,7 +83,7 @@ pub use incarnation::cluster_incarnation;
 pub use irreversible::{IrreversibleStep, StepKind};
 pub use operator::Inspection;
 pub use raft_status::{RaftMemberStatus, RaftStatus, Role};
-pub use recovery::{RecoveredCluster, RestoredCluster, StoppedNode, recover_single_node, restore};
+pub use recovery::{RecoveredCluster, RestoredCluster, StoppedNode, restore};
 pub use repair::known_members;
 pub use startup::{Profile, StartOptions, start};
 pub use state_log::{InMemoryStateLog, SharedStateLog, StateLog};

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use conclave_cluster_state::{Command, NodeId};
+use conclave_cluster_state::{Command, DataNodes, NodeId, Quorum};
 use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
 use conclave_runtime::{FailureTimeout, Tasks};
 use openraft::Instant as _;
@@ -50,6 +50,7 @@ pub(crate) struct Reconciler {
 struct Observed {
     /// Nodes that are registered in the replicated state.
     registered: BTreeSet<u64>,
+    data_nodes: DataNodes,
     voters: BTreeSet<u64>,
     learners: BTreeSet<u64>,
     /// Whether the group is in joint consensus. A voter change may have been interrupted between its two steps.
@@ -68,6 +69,8 @@ struct Observed {
 enum Step {
     AddLearner(u64),
     SetVoters(BTreeSet<u64>),
+    /// Makes this voter the leader, so that the current one can be demoted.
+    HandOver(u64),
     Forget(BTreeSet<u64>),
 }
 
@@ -80,21 +83,58 @@ enum StepError {
     Timeout,
     #[error(transparent)]
     Raft(Box<RaftError<Group, ClientWriteError<Group>>>),
+    #[error(transparent)]
+    Transfer(#[from] ConsensusError),
 }
 
-/// Returns the next membership change, if one is needed. Registered nodes become learners, and live learners that
-/// have caught up become voters, as long as the number of voters stays odd. Nodes that are no longer registered are
-/// removed.
+impl Observed {
+    fn is_ready(&self, id: u64) -> bool {
+        id == self.leader || (self.caught_up.contains(&id) && !self.dead.contains(&id))
+    }
+}
+
+/// Returns the next membership change, if one is needed. Registered nodes become learners, and [`DataNodes`] says which
+/// of them vote. Nodes that are no longer registered are removed.
 fn plan(observed: &Observed) -> Option<Step> {
     let members: BTreeSet<u64> = observed.voters.union(&observed.learners).copied().collect();
     if let Some(missing) = observed.registered.difference(&members).next() {
         return Some(Step::AddLearner(*missing));
     }
+    let mut desired = match observed.data_nodes.has_odd_voters {
+        true => odd_voters(observed)?,
+        false => data_node_voters(observed),
+    };
+    let demotes_leader = observed.registered.contains(&observed.leader) && !desired.contains(&observed.leader);
+    if demotes_leader {
+        let mut successors = desired.intersection(&observed.voters).copied();
+        if let Some(successor) = successors.find(|id| observed.is_ready(*id) && !observed.joint) {
+            return Some(Step::HandOver(successor));
+        }
+        desired.insert(observed.leader);
+    }
+    // A change that the new voters cannot commit would stop the cluster.
+    let can_commit = desired.difference(&observed.dead).count() >= Quorum::of(desired.len()).majority();
+    if (observed.joint || desired != observed.voters) && can_commit {
+        return Some(Step::SetVoters(desired));
+    }
+    let removed: BTreeSet<u64> = observed.learners.difference(&observed.registered).copied().collect();
+    let removed: BTreeSet<u64> = removed.intersection(&observed.notified).copied().collect();
+    (!removed.is_empty()).then_some(Step::Forget(removed))
+}
+
+fn data_node_voters(observed: &Observed) -> BTreeSet<u64> {
+    let staying = observed.voters.intersection(&observed.registered);
+    let staying: BTreeSet<NodeId> = staying.copied().map(NodeId).collect();
+    let voters = observed.data_nodes.voters(&staying, |id| observed.is_ready(id.0));
+    voters.into_iter().map(|id| id.0).collect()
+}
+
+/// Returns the voters until the upgrade from version 5 is finalized: live learners that have caught up become voters,
+/// as long as the number of voters stays odd.
+fn odd_voters(observed: &Observed) -> Option<BTreeSet<u64>> {
     let staying: BTreeSet<u64> = observed.voters.intersection(&observed.registered).copied().collect();
-    let candidates = observed
-        .learners
-        .intersection(&observed.registered)
-        .filter(|id| observed.caught_up.contains(id) && !observed.dead.contains(id));
+    let learners = observed.learners.intersection(&observed.registered);
+    let candidates = learners.filter(|id| observed.is_ready(**id));
     let mut desired: Vec<u64> = staying.iter().chain(candidates).copied().collect();
     if desired.len().is_multiple_of(2) {
         // To keep the number odd, the newest node stays a learner, and the leader is never demoted. If a voter has to
@@ -107,13 +147,7 @@ fn plan(observed: &Observed) -> Option<Step> {
         let extra = dead_voter.or_else(|| desired.iter().rposition(|id| *id != observed.leader))?;
         desired.remove(extra);
     }
-    let desired: BTreeSet<u64> = desired.into_iter().collect();
-    if (observed.joint || desired != observed.voters) && !desired.is_empty() {
-        return Some(Step::SetVoters(desired));
-    }
-    let removed: BTreeSet<u64> = observed.learners.difference(&observed.registered).copied().collect();
-    let removed: BTreeSet<u64> = removed.intersection(&observed.notified).copied().collect();
-    (!removed.is_empty()).then_some(Step::Forget(removed))
+    Some(desired.into_iter().collect())
 }
 
 impl Work for Reconciler {
@@ -206,7 +240,8 @@ impl Reconciler {
         let membership = metrics.membership_config.membership();
         let last = metrics.last_log_index.unwrap_or(0);
         let replication = metrics.replication.unwrap_or_default();
-        let registered: BTreeSet<u64> = self.consensus.state().borrow().nodes().keys().map(|id| id.0).collect();
+        let state = self.consensus.state().borrow().clone();
+        let registered: BTreeSet<u64> = state.nodes().keys().map(|id| id.0).collect();
         let members = membership.voter_ids().chain(membership.non_write_voter_ids());
         let removed: BTreeSet<u64> = members.filter(|id| !registered.contains(id)).collect();
         self.leaving.retain(|id, _| removed.contains(id));
@@ -222,6 +257,7 @@ impl Reconciler {
         let is_caught_up = |matched: Option<u64>| matched.is_some_and(|index| index + MAX_PROMOTION_LAG >= last);
         Observed {
             registered,
+            data_nodes: state.data_nodes(),
             notified: self.leaving.iter().filter(notified).map(|(id, _)| *id).collect(),
             voters: membership.voter_ids().collect(),
             learners: membership.non_write_voter_ids().collect(),
@@ -231,10 +267,7 @@ impl Reconciler {
                 .filter(|(_, matched)| is_caught_up(matched.as_ref().map(|log_id| log_id.index)))
                 .map(|(id, _)| id)
                 .collect(),
-            dead: self
-                .consensus
-                .state()
-                .borrow()
+            dead: state
                 .nodes()
                 .values()
                 .filter(|node| !node.alive)
@@ -253,6 +286,7 @@ impl Reconciler {
                 self.raft.add_learner(id, node, false).await
             }
             Step::SetVoters(voters) => self.raft.change_membership(voters, true).await,
+            Step::HandOver(successor) => return Ok(self.consensus.transfer_leader(NodeId(successor)).await?),
             Step::Forget(removed) => {
                 self.raft
                     .change_membership(ChangeMembers::RemoveNodes(removed), true)
@@ -267,10 +301,15 @@ impl Reconciler {
 mod tests {
     use super::*;
 
+    /// Describes a cluster whose upgrade from version 5 has not been finalized.
     fn observed(registered: &[u64], voters: &[u64], learners: &[u64], caught_up: &[u64]) -> Observed {
         let set = |ids: &[u64]| ids.iter().copied().collect();
         Observed {
             registered: set(registered),
+            data_nodes: DataNodes {
+                has_odd_voters: true,
+                ..DataNodes::default()
+            },
             voters: set(voters),
             learners: set(learners),
             joint: false,
@@ -283,6 +322,42 @@ mod tests {
 
     fn voters(ids: &[u64]) -> Option<Step> {
         Some(Step::SetVoters(ids.iter().copied().collect()))
+    }
+
+    fn with_holders(holders: &[u64], observed: Observed) -> Observed {
+        let all: BTreeSet<NodeId> = observed.registered.iter().copied().map(NodeId).collect();
+        let holders: BTreeSet<NodeId> = holders.iter().copied().map(NodeId).collect();
+        let data_nodes = DataNodes {
+            joining: &all - &holders,
+            holders,
+            ..DataNodes::default()
+        };
+        Observed { data_nodes, ..observed }
+    }
+
+    #[test]
+    fn both_of_two_nodes_with_the_data_vote() {
+        let joined = observed(&[1, 2], &[1], &[2], &[2]);
+        assert_eq!(plan(&with_holders(&[1], joined.clone())), None);
+        assert_eq!(plan(&with_holders(&[1, 2], joined)), voters(&[1, 2]));
+        let after_removal = observed(&[1, 2], &[1, 2, 3], &[], &[2]);
+        assert_eq!(plan(&with_holders(&[1, 2], after_removal)), voters(&[1, 2]));
+    }
+
+    #[test]
+    fn a_leader_hands_over_before_it_is_demoted() {
+        let replaced = observed(&[1, 2, 3, 4], &[1, 2, 3], &[4], &[3, 4]);
+        assert_eq!(plan(&with_holders(&[2, 3, 4], replaced)), Some(Step::HandOver(3)));
+        let only_voter = observed(&[1, 2], &[1], &[2], &[2]);
+        assert_eq!(plan(&with_holders(&[2], only_voter)), voters(&[1, 2]));
+    }
+
+    #[test]
+    fn the_voters_do_not_change_to_a_group_without_a_live_majority() {
+        let mut leaving = with_holders(&[1, 2], observed(&[1, 2, 3], &[1, 2, 3], &[], &[3]));
+        leaving.data_nodes.joining.clear();
+        leaving.dead.insert(2);
+        assert_eq!(plan(&leaving), None);
     }
 
     #[test]

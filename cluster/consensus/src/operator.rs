@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use conclave_cluster_state::backup::{BackupCleanup, KnownTarget, RestoreHold, RestoreOrigin};
 use conclave_cluster_state::database::DatabaseState;
-use conclave_cluster_state::settings::{BACKUP_CLEANUP, BACKUP_TARGET, RESTORE_HOLD, RESTORE_ORIGIN};
-use conclave_cluster_state::{ClusterState, NodeId, NodeRecord};
+use conclave_cluster_state::settings::{BACKUP_CLEANUP, BACKUP_TARGET, LEAVING_NODE, RESTORE_HOLD, RESTORE_ORIGIN};
+use conclave_cluster_state::{ClusterState, DataNodes, NodeId, NodeRecord};
 use conclave_proto::operator::operator_client::OperatorClient;
 use conclave_proto::operator::operator_server::Operator;
 use conclave_proto::operator::{
@@ -36,6 +36,12 @@ pub struct Inspection {
     pub voters: Option<Vec<NodeId>>,
     /// The nodes, sorted by ID.
     pub nodes: Vec<NodeRecord>,
+    /// The nodes that hold the data. Release 0.5 does not report them.
+    #[serde(default)]
+    pub data_nodes: Option<DataNodes>,
+    /// The last node that had to stop counting before its removal.
+    #[serde(default)]
+    pub last_leaving: Option<NodeId>,
     /// The IDs of unused join tokens, with their expiry times.
     pub tokens: BTreeMap<String, jiff::Timestamp>,
     /// The PostgreSQL replication configuration, the change in progress and the history.
@@ -91,6 +97,8 @@ impl Inspection {
             leader: raft.leader,
             voters: consensus.voters().map(|voters| voters.into_iter().collect()),
             nodes: state.nodes().values().cloned().collect(),
+            data_nodes: Some(state.data_nodes()),
+            last_leaving: state.setting(&LEAVING_NODE).ok().flatten(),
             tokens: state
                 .tokens()
                 .values()
@@ -122,6 +130,14 @@ impl Inspection {
                 .filter(|id| crate::is_drained(state, *id))
                 .collect(),
         }
+    }
+
+    /// Returns the nodes that hold the data.
+    pub fn data_nodes(&self) -> DataNodes {
+        let nodes = self.nodes.iter().map(|node| node.id);
+        self.data_nodes
+            .clone()
+            .unwrap_or_else(|| DataNodes::of_version_5(nodes))
     }
 
     /// Returns the node with the given name.

@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use conclave_cluster_state::database_identity::DatabaseAcceptance;
 use conclave_cluster_state::settings::DATABASE_ACCEPTANCE;
-use conclave_cluster_state::{ClusterState, Command, NodeId, NodePorts, Proposal, RequestId, Response};
+use conclave_cluster_state::{ClusterState, Command, NodeId, NodePorts, NodeRecord, Proposal, RequestId, Response};
 use conclave_net::{CaBundle, Credentials, MemberKeys, NodeIdentity, new_key_and_request};
 use conclave_runtime::clock;
+use conclave_runtime::durable::{self, Durability};
 use conclave_wal::{Disk, Options, OsDisk};
 use openraft::storage::RaftLogStorage;
 use openraft::{BasicNode, EntryPayload, Membership};
@@ -21,10 +22,10 @@ use crate::addresses::with_pending_moves;
 use crate::bootstrap::{ensure_no_identity, identity_dir, pending_proposal};
 use crate::evidence::contact;
 use crate::key_generations::NodeCertificates;
-use crate::log_store::LogStore;
+use crate::log_store::{LogStore, intact_entries};
 use crate::offload::Offload;
 use crate::snapshot::SnapshotStore;
-use crate::types::{LogId, SnapshotMeta, StoredMembership, Vote};
+use crate::types::{Entry, LogId, SnapshotMeta, StoredMembership, Vote};
 use crate::wire::log_id_from_proto;
 use crate::{Backup, ConsensusError, IrreversibleStep, MemberResponses, StepKind, incarnation};
 
@@ -37,6 +38,18 @@ pub struct RecoveredCluster {
     pub removed_nodes: Vec<String>,
     /// Index of the last Raft log entry included in the recovered state.
     pub index: u64,
+    /// The first damage in the Raft log, if there was any.
+    pub damage: Option<String>,
+}
+
+impl RecoveredCluster {
+    pub fn damage_warning(&self) -> Option<String> {
+        let damage = self.damage.as_ref()?;
+        Some(format!(
+            "warning: {damage}. The log was moved to raft.damaged-log-*. Its damaged entries were given up, each with \
+             one change to the files, the settings or Consul's data"
+        ))
+    }
 }
 
 /// Result of restoring a cluster from a backup.
@@ -49,55 +62,6 @@ pub struct RestoredCluster {
     pub removed_nodes: Vec<String>,
     /// The CA certificate (PEM), which clients already have.
     pub ca_certificate: String,
-}
-
-/// Turns this node into a single-node cluster with its local data. Every entry in its Raft log is treated as committed,
-/// because the majority that could decide otherwise is lost.
-///
-/// The node must be stopped. The other nodes must never start again, because they would form a second cluster with the
-/// same ID.
-///
-/// # Errors
-/// Fails if the node has no identity, its files cannot be read, it was never a full member, or the other members'
-/// responses show that the majority may not be lost.
-pub async fn recover_single_node(data_dir: &Path, peer_address: &str) -> Result<RecoveredCluster, ConsensusError> {
-    let identity = NodeIdentity::load(&identity_dir(data_dir))?;
-    let me = NodeId(identity.node_id);
-    let storage = OfflineStorage::open(data_dir.join("raft")).await?;
-    let (state, applied) = storage.replay_all()?;
-    let index = applied.map_or(0, |applied| applied.index);
-    let mut state = with_pending_moves(&identity.addresses, &state, index);
-    let removed_nodes = node_names(&state, Some(me));
-    let responses = contact::members(&identity, &state).await?;
-    responses.check_majority_lost()?;
-    if !state.force_single_node(me, index) {
-        return Err(ConsensusError::Setup(format!(
-            "the state in {} does not list this node as a member: it never caught up, or was removed; use another \
-             node",
-            data_dir.display()
-        )));
-    }
-    check_address(&state, me, peer_address)?;
-    if !removed_nodes.is_empty() {
-        let action = format!(
-            "{} became the only member, without {}",
-            identity.name,
-            removed_nodes.join(", ")
-        );
-        let evidence = format!(
-            "the operator confirmed that the majority is lost; {}",
-            responses.describe()
-        );
-        IrreversibleStep::new(StepKind::ClusterRecovered, &identity.name, &action, &evidence).add_to(&mut state, index);
-    }
-    storage
-        .write_single_node_snapshot(me, peer_address, applied, state, None)
-        .await?;
-    Ok(RecoveredCluster {
-        node: me,
-        removed_nodes,
-        index,
-    })
 }
 
 /// The replicated state of a stopped node.
@@ -114,6 +78,95 @@ impl StoppedNode {
     /// # Errors
     /// Fails if the node has no identity or its files cannot be read.
     pub async fn open(data_dir: &Path) -> Result<Self, ConsensusError> {
+        let stopped = Self::load(data_dir).await?;
+        match stopped.storage.damage() {
+            Some(reason) => Err(ConsensusError::Damaged(reason)),
+            None => Ok(stopped),
+        }
+    }
+
+    /// Like [`Self::open`], but skips the damaged entries of the Raft log. A recovery then moves that log aside. The
+    /// node's own record may depend on those entries, so it is taken from `address` and `ports`.
+    ///
+    /// # Errors
+    /// The same as [`Self::open`].
+    pub async fn salvage(data_dir: &Path, address: &str, ports: NodePorts) -> Result<Self, ConsensusError> {
+        let mut stopped = Self::load(data_dir).await?;
+        let Some(damage) = stopped.storage.damage() else {
+            return Ok(stopped);
+        };
+        if stopped.state.facts().is_none() {
+            return Err(ConsensusError::Setup(format!(
+                "{damage}, and that entry created the cluster: move data_dir away, and restore a backup in an empty one"
+            )));
+        }
+        let index = stopped.index();
+        let name = NodeIdentity::load(&identity_dir(data_dir))?.name;
+        let action = format!("{name} gave up the damaged entries of its Raft log");
+        IrreversibleStep::new(StepKind::RaftStateDiscarded, &name, &action, &damage).add_to(&mut stopped.state, index);
+        let own_record = NodeRecord {
+            id: stopped.me,
+            name,
+            address: address.to_owned(),
+            ports,
+            joined_at: clock::now(),
+            alive: true,
+            down_since: None,
+        };
+        stopped.state.reinstate_node(index, own_record);
+        Ok(stopped)
+    }
+
+    /// Returns whether [`Self::salvage`] has skipped entries.
+    pub fn is_damaged(&self) -> bool {
+        self.storage.damage().is_some()
+    }
+
+    /// Replaces the replication configuration with one for the database that this node has. Damaged entries may have
+    /// made the stored one older than that database.
+    pub fn adopt_database(&mut self, system_id: String, timeline: u32) {
+        self.state.database_restored(self.me, system_id, timeline);
+    }
+
+    /// Turns this node into a single-node cluster with its local data. Every entry in its Raft log is treated as
+    /// committed, because the majority that could decide otherwise is lost. The other nodes must never start again,
+    /// because they would form a second cluster with the same ID.
+    ///
+    /// # Errors
+    /// Fails if the node's files cannot be written, it was never a full member, or the other members' responses show
+    /// that the majority may not be lost.
+    pub async fn recover(
+        mut self,
+        identity: &NodeIdentity,
+        peer_address: &str,
+    ) -> Result<RecoveredCluster, ConsensusError> {
+        let responses = self.contact_members(identity).await?;
+        responses.check_majority_lost()?;
+        let recovered = self.remove_other_nodes(peer_address)?;
+        if !recovered.removed_nodes.is_empty() {
+            let name = &identity.name;
+            let action = format!(
+                "{name} became the only member, without {}",
+                recovered.removed_nodes.join(", ")
+            );
+            let evidence = format!(
+                "the operator confirmed that the majority is lost; {}",
+                responses.describe()
+            );
+            let step = IrreversibleStep::new(StepKind::ClusterRecovered, name, &action, &evidence);
+            step.add_to(&mut self.state, recovered.index);
+        }
+        self.storage
+            .write_single_node_snapshot(self.me, peer_address, self.applied, self.state, None)
+            .await?;
+        Ok(recovered)
+    }
+
+    fn index(&self) -> u64 {
+        self.applied.map_or(0, |applied| applied.index)
+    }
+
+    async fn load(data_dir: &Path) -> Result<Self, ConsensusError> {
         let identity = NodeIdentity::load(&identity_dir(data_dir))?;
         let storage = OfflineStorage::open(data_dir.join("raft")).await?;
         let (mut state, mut applied) = storage.replay_all()?;
@@ -173,7 +226,7 @@ impl StoppedNode {
         node_names(&self.state, Some(self.me))
     }
 
-    /// Turns this node into a single-node cluster like [`recover_single_node`], and records that its database was
+    /// Turns this node into a single-node cluster like [`Self::recover`], and records that its database was
     /// restored from a backup.
     ///
     /// # Errors
@@ -210,7 +263,7 @@ impl StoppedNode {
 
     fn remove_other_nodes(&mut self, peer_address: &str) -> Result<RecoveredCluster, ConsensusError> {
         let removed_nodes = self.other_nodes();
-        let index = self.applied.map_or(0, |applied| applied.index);
+        let index = self.index();
         if !self.state.force_single_node(self.me, index) {
             return Err(ConsensusError::Setup(
                 "this node's state does not list it as a member: it never caught up, or was removed; use another node"
@@ -222,6 +275,7 @@ impl StoppedNode {
             node: self.me,
             removed_nodes,
             index,
+            damage: self.storage.damage(),
         })
     }
 }
@@ -321,19 +375,50 @@ fn node_names(state: &ClusterState, except: Option<NodeId>) -> Vec<String> {
 
 /// The Raft storage of a stopped node.
 struct OfflineStorage {
-    log: LogStore,
+    dir: PathBuf,
+    log: OfflineLog,
     snapshots: SnapshotStore,
     current: Option<(SnapshotMeta, ClusterState)>,
 }
 
+enum OfflineLog {
+    Intact(LogStore),
+    Damaged {
+        /// The entries that are intact.
+        entries: Vec<Entry>,
+        reason: String,
+    },
+}
+
+/// Opens the log in a Raft directory, and starts its writer. This function blocks.
+fn open_log(dir: &Path) -> io::Result<LogStore> {
+    let (log, writer) = LogStore::open(Arc::new(OsDisk), &dir.join("log"), Options::default())?;
+    writer.run_on_thread()?;
+    Ok(log)
+}
+
+/// Moves a damaged log beside the Raft directory, and creates an empty one. This function blocks.
+fn replace_log(dir: &Path) -> io::Result<LogStore> {
+    let kept = dir.with_file_name(format!("raft.damaged-log-{}", clock::now().strftime("%Y%m%dT%H%M%SZ")));
+    durable::publish(&dir.join("log"), &kept, Durability::Synced)?;
+    open_log(dir)
+}
+
 impl OfflineStorage {
+    /// The damaged entries of the log are skipped.
     async fn open(dir: PathBuf) -> Result<Self, ConsensusError> {
         let opening = Offload::Threads.run("raft-open", move || {
             let disk: Arc<dyn Disk> = Arc::new(OsDisk);
             let (snapshots, current) = SnapshotStore::open(Arc::clone(&disk), &dir, false)?;
-            let (log, writer) = LogStore::open(disk, &dir.join("log"), Options::default())?;
-            writer.run_on_thread()?;
+            let log = match open_log(&dir) {
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => OfflineLog::Damaged {
+                    entries: intact_entries(&*disk, &dir.join("log"))?,
+                    reason: error.to_string(),
+                },
+                opened => OfflineLog::Intact(opened?),
+            };
             Ok(Self {
+                dir,
                 log,
                 snapshots,
                 current,
@@ -342,11 +427,22 @@ impl OfflineStorage {
         opening.await.map_err(ConsensusError::from_open_error)
     }
 
+    fn damage(&self) -> Option<String> {
+        match &self.log {
+            OfflineLog::Intact(_) => None,
+            OfflineLog::Damaged { reason, .. } => Some(reason.clone()),
+        }
+    }
+
     /// Returns the state after applying all log entries to the snapshot, whether or not they are committed.
     fn replay_all(&self) -> Result<(ClusterState, Option<LogId>), ConsensusError> {
         let (meta, mut state) = self.current.clone().unwrap_or_default();
         let mut applied = meta.last_log_id;
-        for entry in self.log.all_entries() {
+        let entries = match &self.log {
+            OfflineLog::Intact(log) => log.all_entries(),
+            OfflineLog::Damaged { entries, .. } => entries.clone(),
+        };
+        for entry in entries {
             if Some(entry.log_id.index) <= applied.map(|applied| applied.index) {
                 continue;
             }
@@ -360,7 +456,7 @@ impl OfflineStorage {
     }
 
     async fn write_single_node_snapshot(
-        mut self,
+        self,
         me: NodeId,
         peer_address: &str,
         applied: Option<LogId>,
@@ -379,11 +475,8 @@ impl OfflineStorage {
         });
         let request = RequestId(uuid::Uuid::now_v7());
         let _stored = state.apply(last.index, Proposal::new(request, clock::now(), acceptance));
-        // The vote's term must not be lower than the log's, or this node could reuse log IDs.
-        if self.log.vote().is_none_or(|vote| vote.leader_id.term < term) {
-            let vote = Vote::new(term, me.0);
-            let saving = self.log.save_vote(&vote).await;
-            saving.map_err(ConsensusError::storage("write the vote"))?;
+        if let OfflineLog::Intact(log) = &self.log {
+            raise_vote(log.clone(), Vote::new(term, me.0)).await?;
         }
         let node = BasicNode::new(peer_address);
         let membership = Membership::new(vec![[me.0].into()], std::collections::BTreeMap::from([(me.0, node)]))
@@ -396,7 +489,29 @@ impl OfflineStorage {
         let building = Offload::Threads.run("raft-recover", move || snapshots.build(&meta, &state));
         building
             .await
-            .map(drop)
-            .map_err(ConsensusError::storage("write the recovered state"))
+            .map_err(ConsensusError::storage("write the recovered state"))?;
+        // The damaged log keeps the node from starting until the snapshot has its entries.
+        if self.damage().is_some() {
+            let replacing = Offload::Threads.run("raft-recover", move || replace_log(&self.dir));
+            let log = replacing
+                .await
+                .map_err(ConsensusError::storage("replace the damaged Raft log"))?;
+            raise_vote(log, Vote::new(term, me.0)).await?;
+        }
+        Ok(())
     }
+}
+
+/// Stores a vote unless the log has one of that term or a later one. With a lower term than that of its last entry, a
+/// node could reuse log IDs.
+async fn raise_vote(mut log: LogStore, vote: Vote) -> Result<(), ConsensusError> {
+    if log
+        .vote()
+        .is_none_or(|stored| stored.leader_id.term < vote.leader_id.term)
+    {
+        log.save_vote(&vote)
+            .await
+            .map_err(ConsensusError::storage("write the vote"))?;
+    }
+    Ok(())
 }

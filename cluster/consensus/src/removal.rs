@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use conclave_cluster_state::settings::LEAVING_NODE;
 use conclave_cluster_state::{Command, NodeId, NodeRecord, Rejection};
 use conclave_net::{PeerConnector, host_port};
 use conclave_proto::files::CheckScope;
+use conclave_runtime::FailureTimeout;
 use futures::future::join_all;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -19,6 +21,8 @@ use crate::{AdminClient, Consensus, ConsensusError, Inspection, IrreversibleStep
 
 /// How long a command waits until the node can be spared, for example after a previous removal or a switchover.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a node may take to stop counting.
+const STEP_ASIDE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_PATHS_IN_HISTORY: usize = 6;
 
@@ -72,6 +76,7 @@ impl Connection<'_> {
         let newest_seen = reports.values().filter_map(|report| Some(report.files()?.seen)).max();
         Ok(RemovalFacts {
             leaving,
+            data_nodes: current.data_nodes(),
             nodes: current.nodes,
             voters: current.voters,
             replication: current.database.replication_config,
@@ -188,7 +193,14 @@ impl Connection<'_> {
         data_loss: DataLoss,
         timeout: Duration,
     ) -> Result<LocalData, ConsensusError> {
+        // The operator has been told what this removal does to the nodes that count now.
+        let announced = self.inspect().await?.data_nodes().holders;
         let decide = |facts: &RemovalFacts| {
+            let holders = &facts.data_nodes.holders;
+            let other_loss = announced.difference(holders).find(|id| **id != node.id);
+            if let Some(other) = other_loss.filter(|_| holders.len() < announced.len()) {
+                return Err(Rejection::RemovedConcurrently(*other).into());
+            }
             if facts.nodes.len() == 1 {
                 return Err(Rejection::LastNode(node.id).into());
             }
@@ -201,15 +213,41 @@ impl Connection<'_> {
             }
             let evidence = facts.decide(data_loss).map_err(|objection| refusal(node, &objection))?;
             let members: Vec<NodeId> = facts.nodes.iter().map(|member| member.id).collect();
-            Ok((evidence, members))
+            Ok((evidence, members, facts.steps_aside()))
         };
         let local_data = self.local_data(node).await;
-        let (mut evidence, members) = self.wait_for_evidence(node, timeout, decide).await?;
+        let (mut evidence, members, steps_aside) = self.wait_for_evidence(node, timeout, decide).await?;
         if let Some(warning) = local_data.warning(MAX_PATHS_IN_HISTORY) {
             evidence += &format!("; {warning}");
         }
+        if steps_aside {
+            self.step_aside(node).await?;
+        }
         self.commit_removal(node, &evidence, members).await?;
         Ok(local_data)
+    }
+
+    /// Makes a node stop counting, and waits until it neither votes nor acknowledges commits.
+    async fn step_aside(self, node: &NodeRecord) -> Result<(), ConsensusError> {
+        let inspection = self.inspect().await?;
+        if inspection.data_nodes().leaving.is_some_and(|other| other != node.id) {
+            return Err(refusal(node, &Objection::MembershipChange));
+        }
+        let previous = inspection.last_leaving;
+        if previous != Some(node.id) {
+            self.propose(LEAVING_NODE.swap(previous.as_ref(), &node.id)).await?;
+        }
+        let deadline = Instant::now() + STEP_ASIDE_TIMEOUT.get();
+        while Instant::now() < deadline {
+            match self.inspect().await {
+                Ok(inspection) if inspection.has_stopped_counting(node.id) => return Ok(()),
+                Ok(_) => {}
+                Err(error) => tracing::debug!(%error, "failed to inspect the cluster during a removal; retrying"),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.propose(LEAVING_NODE.clear()).await?;
+        Err(refusal(node, &Objection::MembershipChange))
     }
 
     async fn commit_removal(
@@ -233,6 +271,14 @@ impl Connection<'_> {
             }
             result => result,
         }
+    }
+}
+
+impl Inspection {
+    /// Returns whether a node neither holds the data nor votes, and no change could make it do so again.
+    fn has_stopped_counting(&self, node: NodeId) -> bool {
+        let has_no_vote = self.voters.as_ref().is_some_and(|voters| !voters.contains(&node));
+        has_no_vote && !self.data_nodes().holders.contains(&node) && self.database.change.is_none()
     }
 }
 

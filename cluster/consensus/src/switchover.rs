@@ -60,7 +60,7 @@ impl Attempt {
     }
 }
 
-/// Returns whether `node` is the one learner of a cluster with an even number of nodes. Two or more learners are
+/// Returns whether `node` is the one learner of an even number of nodes in cluster version 5. Two or more learners are
 /// promoted when they have caught up, so a leadership transfer waits for them.
 fn stays_learner(node: NodeId, members: &[NodeId], voters: Option<&[NodeId]>) -> bool {
     let Some(voters) = voters else {
@@ -102,6 +102,9 @@ impl Inspection {
 
     /// Returns why a node should be neither the primary nor the leader, if it should not.
     pub fn reason_to_avoid(&self, node: NodeId) -> Option<&'static str> {
+        if self.data_nodes().replacement_of(node).is_some() {
+            return Some("it is being replaced");
+        }
         self.conditions.get(&node)?.reason_to_avoid()
     }
 
@@ -125,7 +128,8 @@ impl AdminClient {
     pub async fn make_active(&self, target: &NodeRecord) -> Result<(), ConsensusError> {
         let inspection = self.inspect().await?;
         let members: Vec<NodeId> = inspection.nodes.iter().map(|node| node.id).collect();
-        let is_learner = stays_learner(target.id, &members, inspection.voters.as_deref());
+        let data_nodes = inspection.data_nodes();
+        let is_learner = data_nodes.has_odd_voters && stays_learner(target.id, &members, inspection.voters.as_deref());
         let learner_reason = is_learner.then_some(LEARNER_REASON);
         if let Some(reason) = learner_reason.or(inspection.reason_to_avoid(target.id)) {
             let name = &target.name;

@@ -649,14 +649,25 @@ impl FileSync {
     /// Returns whether this node reaches enough peers to store a write on a majority.
     pub async fn reaches_majority(&self) -> bool {
         let peers = &self.sources.peers;
-        let probes: FuturesUnordered<_> = peers.others().into_iter().map(|node| peers.responds(node)).collect();
-        let needed = peers.majority() - 1;
+        let quorum = peers.write_quorum();
+        let probes: FuturesUnordered<_> = quorum.peers.iter().map(|node| peers.responds(*node)).collect();
+        let needed = quorum.needed_peers();
         probes
             .filter(|responds| std::future::ready(*responds))
             .take(needed)
             .count()
             .await
             == needed
+    }
+
+    /// Returns whether this node has all files of a version of the manifest, except for those that no node can send.
+    pub async fn has_copied(&self, version: u64) -> bool {
+        let status = self.status();
+        if status.seen < version || status.error.is_some() {
+            return false;
+        }
+        // A file also seems lost while the other nodes are unreachable.
+        status.applied >= version || (status.missing <= status.lost && self.reaches_majority().await)
     }
 
     /// Returns a receiver that is notified when the tree's status changes.

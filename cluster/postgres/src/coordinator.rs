@@ -6,11 +6,12 @@
 //!
 //! Safety depends only on quorum intersection. A commit is acknowledged when the primary and `acks` standbys have
 //! flushed it, which is a majority of the quorum members. A driver that has promised an epoch accepts no WAL and serves
-//! no clients from an earlier epoch. Once a majority has promised, the old primary can therefore no longer get a commit
-//! acknowledged, and the most advanced node in that majority has every acknowledged commit. The module `election`
-//! deals with nodes whose disk has gone back in time.
+//! no clients from an earlier epoch. Once the nodes that have promised overlap with every majority, the old primary
+//! can therefore no longer get a commit acknowledged, and the most advanced of them has every acknowledged commit. One
+//! of two members is enough for that. The module `election` deals with nodes whose disk has gone back in time.
 
 mod election;
+mod members;
 mod trigger;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,8 @@ pub use conclave_status::details::{Observation, Role};
 use serde::{Deserialize, Serialize};
 
 use election::choose_candidate;
+pub use members::MemberRule;
+use members::{desired_quorum_members, reinforce, reinforcements};
 pub(crate) use trigger::failover_trigger;
 
 /// Time without a response from a driver after which its node counts as lost. It is measured from the start of the
@@ -82,8 +85,7 @@ pub struct CoordinatorView<'a> {
     pub me: NodeId,
     /// The replicated database state.
     pub database: &'a DatabaseState,
-    /// The Raft voters, or `None` during a membership change.
-    pub voters: Option<&'a BTreeSet<NodeId>>,
+    pub member_rule: MemberRule<'a>,
     pub nodes: &'a BTreeMap<NodeId, NodeObservation>,
     /// Time since the pending change last advanced or the last one finished, in milliseconds.
     pub change_age_ms: u64,
@@ -235,6 +237,9 @@ fn check_for_change(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> V
     if let Some(actions) = replace_failed_primary(view, config) {
         return actions;
     }
+    if let Some(addition) = reinforce(view, config, config.primary) {
+        return vec![addition];
+    }
     let quorum_members = desired_quorum_members(view, config);
     if quorum_members != config.quorum_members {
         return claim(view, ChangeKind::QuorumMembers(quorum_members));
@@ -269,7 +274,7 @@ fn needs_election(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> boo
     let has_restarted = is_lost(view, config.primary) && is_available_standby(view, config.primary);
     let members = config.quorum_members.iter().filter_map(|id| observation(view, *id));
     let streaming = members.filter(|observed| observed.streaming).count();
-    has_restarted || (has_standby_ahead(view, config) && streaming + 1 < config.majority())
+    has_restarted || (has_standby_ahead(view, config) && streaming + 1 < config.quorum().majority())
 }
 
 /// Returns whether a standby has found WAL on the primary's timeline that the primary lacks.
@@ -294,7 +299,7 @@ fn are_commits_stalled(view: &CoordinatorView<'_>, config: &ReplicationConfig) -
         let is_close = wal_end(config.primary).saturating_sub(wal_end(**id)) <= MAX_QUORUM_JOIN_LAG_BYTES;
         is_available_standby(view, **id) && is_close && stalled_ms >= view.scaled_for(**id, COMMIT_STALL_TIMEOUT_MS)
     };
-    config.quorum_members.iter().filter(is_stalled).count() >= config.majority()
+    config.quorum_members.iter().filter(is_stalled).count() >= config.quorum().overlap()
 }
 
 /// Returns the standby that should take over now, if the primary is on a node that the policy avoids.
@@ -330,10 +335,10 @@ fn claim(view: &CoordinatorView<'_>, kind: ChangeKind) -> Vec<Action> {
 
 /// Claims an epoch for a failover, if a failover can succeed.
 ///
-/// A primary that is the only quorum member has no failover target, and is elected again when it returns. Otherwise a
-/// majority must be able to promise the epoch, or the claim would only stop a primary that may still be serving.
-/// Recovery from a lost majority can leave a single quorum member that is not the primary; that standby continues
-/// alone.
+/// A primary that is the only quorum member has no failover target, and is elected again when it returns. Otherwise
+/// enough standbys must be able to promise the epoch, and a majority must be able to follow the next primary, or the
+/// claim would only stop a primary that may still be serving. Recovery from a lost majority can leave a single quorum
+/// member that is not the primary; that standby continues alone.
 fn claim_failover(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> Vec<Action> {
     let available = config
         .quorum_members
@@ -341,7 +346,10 @@ fn claim_failover(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> Vec
         .filter(|id| is_available_standby(view, **id))
         .count();
     let is_alone = config.quorum_members.iter().all(|id| *id == config.primary);
-    if is_alone || available < config.majority() {
+    let members = config.quorum_members.iter();
+    let responsive = members.filter(|id| observation(view, **id).is_some()).count();
+    let followers = responsive + reinforcements(view, config).len().min(1);
+    if is_alone || available < config.quorum().overlap() || followers < config.quorum().majority() {
         return Vec::new();
     }
     claim(view, ChangeKind::Failover)
@@ -365,28 +373,6 @@ fn is_unreachable(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     view.nodes
         .get(&node)
         .is_none_or(|observed| observed.not_running || observed.unresponsive_ms >= view.scaled(UNRESPONSIVE_TIMEOUT_MS))
-}
-
-/// Returns the Raft voters if all new standbys among them are streaming and nearly caught up, and otherwise the current
-/// quorum members. A node is never removed for being unreachable: a majority is still enough to commit, and a smaller
-/// quorum would only make the next failure fatal.
-///
-/// A new standby cannot clone a damaged primary, and only a quorum member can take over from it. In that case it is
-/// enough that a majority of the voters is ready.
-fn desired_quorum_members(view: &CoordinatorView<'_>, config: &ReplicationConfig) -> BTreeSet<NodeId> {
-    let (Some(voters), Some(primary)) = (view.voters, observation(view, config.primary)) else {
-        return config.quorum_members.clone();
-    };
-    let ready = |id: &NodeId| config.quorum_members.contains(id) || is_caught_up(view, *id, primary);
-    let streaming = voters.iter().filter(|id| is_caught_up(view, **id, primary)).count();
-    let must_hand_over = view.policy.damaged.contains(&config.primary) && streaming >= voters.len() / 2;
-    let voters_ready = voters.contains(&config.primary) && (voters.iter().all(ready) || must_hand_over);
-    let settled = primary.serving == Some(config.epoch);
-    if voters_ready && settled {
-        voters.clone()
-    } else {
-        config.quorum_members.clone()
-    }
 }
 
 fn failover(view: &CoordinatorView<'_>, config: &ReplicationConfig, change: &ReplicationChange) -> Vec<Action> {
@@ -477,7 +463,7 @@ fn promote(view: &CoordinatorView<'_>, config: &ReplicationConfig, epoch: u64, c
     let promoted =
         chosen.is_some_and(|observed| observed.role == Role::Primary && observed.timeline == candidate.timeline);
     let others = config.quorum_members.iter().filter(|id| **id != candidate.node);
-    let replaceable = others.filter(|id| is_available_standby(view, **id)).count() >= config.majority();
+    let replaceable = others.filter(|id| is_available_standby(view, **id)).count() >= config.quorum().majority();
     let upgrades = promoted && view.database.upgrade_version(epoch).is_some();
     let timeout = if upgrades {
         UPGRADE_TIMEOUT_MS
@@ -492,6 +478,9 @@ fn promote(view: &CoordinatorView<'_>, config: &ReplicationConfig, epoch: u64, c
     if is_unreachable(view, candidate.node) || unable || timed_out || hangs {
         return claim(view, ChangeKind::Failover);
     }
+    if let Some(addition) = reinforce(view, config, candidate.node).filter(|_| promoted) {
+        return vec![addition];
+    }
     let promote = DriverCommand::Promote {
         epoch,
         timeline: candidate.timeline,
@@ -501,12 +490,11 @@ fn promote(view: &CoordinatorView<'_>, config: &ReplicationConfig, epoch: u64, c
         epoch,
         upstream: candidate.node,
     };
-    let followers = config
-        .quorum_members
-        .iter()
-        .filter(|id| **id != candidate.node && observation(view, **id).is_some());
+    // A new node may have to copy the candidate before any commit can be acknowledged.
+    let mut followers = &config.quorum_members | &reinforcements(view, config);
+    followers.retain(|id| *id != candidate.node && observation(view, *id).is_some());
     std::iter::once(Action::SendCommand(candidate.node, promote))
-        .chain(followers.map(|id| Action::SendCommand(*id, follow.clone())))
+        .chain(followers.iter().map(|id| Action::SendCommand(*id, follow.clone())))
         .collect()
 }
 
@@ -518,6 +506,9 @@ fn change_quorum(
 ) -> Vec<Action> {
     if let Some(actions) = replace_failed_primary(view, config) {
         return actions;
+    }
+    if let Some(addition) = reinforce(view, config, config.primary) {
+        return vec![addition];
     }
     match observation(view, config.primary) {
         Some(primary) if primary.serving == Some(change.epoch) => {

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::coordinator::{
-    Action, CoordinatorView, DriverCommand, FailoverPolicy, Observation, UNRESPONSIVE_TIMEOUT_MS, decide,
+    Action, CoordinatorView, DriverCommand, FailoverPolicy, MemberRule, Observation, UNRESPONSIVE_TIMEOUT_MS, decide,
     failover_trigger,
 };
 use crate::service::DriverClients;
@@ -288,11 +288,16 @@ impl CoordinatorTask {
         let database = state.database();
         let change_age_ms = self.tracker.change_age_ms(now, database.change.as_ref());
         let nodes = self.tracker.snapshot(now);
+        let members = state.members();
         let voters = self.consensus.voters();
+        let member_rule = match &members {
+            Some(members) => MemberRule::DataNodes(members),
+            None => MemberRule::Voters(voters.as_ref()),
+        };
         let view = CoordinatorView {
             me: self.consensus.me(),
             database,
-            voters: voters.as_ref(),
+            member_rule,
             nodes: &nodes,
             change_age_ms,
             policy: &FailoverPolicy {

@@ -52,6 +52,16 @@ impl StoppedDatabase {
         self.programs.layout.has_data()
     }
 
+    /// Returns the system identifier of the database, and its latest timeline.
+    ///
+    /// # Errors
+    /// Fails if its control file or its WAL directory cannot be read.
+    pub async fn identity(&self) -> Result<(String, u32), DatabaseError> {
+        let system_id = self.programs.control_data("Database system identifier").await?;
+        let system_id = system_id.ok_or_else(|| DatabaseError::Unexpected("the database has no identifier".into()))?;
+        Ok((system_id, self.programs.latest_timeline()?))
+    }
+
     /// Returns whether an earlier restore began to replace the database and did not finish.
     pub fn is_being_replaced(&self) -> bool {
         self.programs.layout.restore_marker().exists()

@@ -86,6 +86,11 @@ impl Database {
         }
     }
 
+    fn is_departing(&self) -> bool {
+        let members = self.consensus.state().borrow().members();
+        members.is_some_and(|members| members.departing().contains(&self.consensus.me()))
+    }
+
     fn pending_change(&self, database: &DatabaseState) -> Option<Problem> {
         let config = database.replication_config.as_ref()?;
         let cause = if database.change.is_some() {
@@ -94,7 +99,7 @@ impl Database {
             "its rebuild is waiting for an intact primary and for enough other standbys"
         } else if NodeCondition::of(&self.consensus.state().borrow(), self.consensus.me()).needs_rebuild {
             "the cluster has not recorded the end of its rebuild yet"
-        } else if !config.quorum_members.contains(&self.consensus.me()) {
+        } else if !config.quorum_members.contains(&self.consensus.me()) && !self.is_departing() {
             "it has not joined the synchronous quorum yet"
         } else {
             return None;

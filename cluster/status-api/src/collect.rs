@@ -170,6 +170,7 @@ impl StatusCollector {
         } else {
             // A switchover may have begun or ended while the reports were being collected.
             let assessment = Assessment {
+                data_nodes: state.data_nodes(),
                 voters: self.consensus.voters(),
                 is_switching_over: is_switching_over(state) || is_switching_over(&self.consensus.state().borrow()),
             };

@@ -2,16 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::ReplicationConfig;
+use conclave_cluster_state::{DataNodes, NodeId, Quorum};
 
 use crate::details::{ManagedPostgres, PostgresDetails, Role};
 use crate::links::explain_unreachable_nodes;
+use crate::member_changes::{mark_changing_nodes, name_replacement_command};
 use crate::risks::cluster_problems;
 use crate::{Cause, CauseCode, ClusterStatus, Component, Health, NodeReport, NodeStatus, Severity};
 
 /// The inputs that the status itself does not contain.
 pub struct Assessment {
+    pub data_nodes: DataNodes,
     /// The Raft voters, or `None` during a membership change.
     pub voters: Option<BTreeSet<NodeId>>,
     /// Whether a switchover is in progress. Writes then wait briefly, but do not fail.
@@ -27,6 +29,8 @@ impl Assessment {
         }
         explain_unreachable_nodes(status);
         mark_lost_writes(status);
+        mark_changing_nodes(status, &self.data_nodes, self.voters.as_ref());
+        name_replacement_command(status, &self.data_nodes);
         let mut causes = self.outages(status);
         status.failure_tolerance = if causes.is_empty() {
             self.failure_tolerance(status)
@@ -81,30 +85,26 @@ impl Assessment {
         outages
     }
 
-    /// Returns the smaller of the spare nodes in the Raft group and in the synchronous quorum.
+    /// Returns the smallest number of spare nodes among the voters, the holders of the data and the commit quorum.
     fn failure_tolerance(&self, status: &ClusterStatus) -> usize {
         let Some(voters) = &self.voters else { return 0 };
-        let is_voting = |node: &&NodeStatus| {
-            voters.contains(&node.id)
-                && node.alive
+        let is_working = |node: &&NodeStatus| {
+            node.alive
                 && node.causes.iter().all(|cause| cause.code != CauseCode::DiskHung)
                 && node
                     .report
                     .as_ref()
                     .is_some_and(|report| Component::is_healthy(report.parts.raft.as_ref()))
         };
-        let raft = status
-            .nodes
-            .iter()
-            .filter(is_voting)
-            .count()
-            .saturating_sub(voters.len() / 2 + 1);
-        let Some(config) = &status.database else { return raft };
+        let working: BTreeSet<NodeId> = status.nodes.iter().filter(is_working).map(|node| node.id).collect();
+        let spare_in = |group: &BTreeSet<NodeId>| Quorum::of(group.len()).spare(group.intersection(&working).count());
+        let spare = spare_in(voters).min(spare_in(&self.data_nodes.holders));
+        let Some(config) = &status.database else { return spare };
         // A standby on an earlier timeline may be streaming from a deposed primary.
         let can_acknowledge =
             |details: &&ManagedPostgres| is_streaming(details) && !is_on_earlier_timeline(details, config);
         let streaming = standbys(status, config).filter_map(postgres).filter(can_acknowledge);
-        raft.min((streaming.count() + 1).saturating_sub(config.majority()))
+        spare.min(config.quorum().spare(streaming.count() + 1))
     }
 }
 
@@ -252,7 +252,7 @@ fn blocked_commits(status: &ClusterStatus) -> Option<String> {
     };
     let (streaming, missing): (Vec<_>, Vec<_>) = standbys(status, config).partition(receives_wal);
     let names: Vec<&str> = missing.iter().map(|node| node.name.as_str()).collect();
-    (streaming.len() + 1 < config.majority()).then(|| {
+    (streaming.len() + 1 < config.quorum().majority()).then(|| {
         format!(
             "commits are waiting for a standby: no WAL reaches {} from {} at {}:{}",
             names.join(" or "),

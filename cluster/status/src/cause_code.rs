@@ -96,7 +96,7 @@ cause_codes! {
     NodeUnreachable = "node_unreachable", Error,
         "A node does not respond.",
         "Check that its manager is running, and that TCP port 8300 is open. If the node is permanently lost, \
-         run `conclave cluster remove`.";
+         replace it with `conclave setup --join ADDRESS --replace NODE` on a new machine.";
     NodeMarkedDown = "node_marked_down", Error,
         "A node responds, but the leader gets no Raft responses from it.",
         "Check TCP port 8300 from the leader to the node.";
@@ -110,7 +110,7 @@ cause_codes! {
         "A node receives the leader's heartbeats, but cannot send it requests.",
         "Allow TCP port 8300 from the node to the leader.";
     MembershipChange = "membership_change", Error,
-        "A node is being added or removed.",
+        "A node is being added, replaced or removed.",
         "Wait. If this persists, start the nodes that are down.";
     ReplicationChange = "replication_change", Error,
         "A failover, a switchover or a change of the synchronous quorum is in progress.",

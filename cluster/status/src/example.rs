@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use conclave_cluster_state::database::{Lsn, ReplicationConfig};
-use conclave_cluster_state::{NodeId, NodePorts, NodeRecord};
+use conclave_cluster_state::{DataNodes, NodeId, NodePorts, NodeRecord};
 use jiff::Timestamp;
 
 use crate::details::{ManagedPostgres, Observation, PostgresDetails, RaftDetails, RaftRole, Role, StoreDetails};
@@ -83,8 +83,7 @@ pub fn report(id: u64) -> NodeReport {
 
 /// Returns the assessed status of a healthy cluster, after applying `change`.
 pub fn assessed(size: u64, change: impl FnOnce(&mut ClusterStatus, &mut Assessment)) -> ClusterStatus {
-    // A cluster of even size has one node that does not vote.
-    let voters: BTreeSet<NodeId> = (1..=size - (1 - size % 2)).map(NodeId).collect();
+    let voters: BTreeSet<NodeId> = (1..=size).map(NodeId).collect();
     let node = |id| NodeStatus::from_report(&record(id), Ok(report(id)), None, id == 1);
     let mut status = ClusterStatus {
         cluster_id: "51de3e69-1198-4921-8b72-e703d7ba2fee".into(),
@@ -100,6 +99,7 @@ pub fn assessed(size: u64, change: impl FnOnce(&mut ClusterStatus, &mut Assessme
             upgraded_nodes: Vec::new(),
             held: false,
             rollback_possible: false,
+            notice: None,
         }),
         leader: Some(LeaderStatus {
             id: NodeId(1),
@@ -120,6 +120,10 @@ pub fn assessed(size: u64, change: impl FnOnce(&mut ClusterStatus, &mut Assessme
         nodes: (1..=size).map(node).collect(),
     };
     let mut assessment = Assessment {
+        data_nodes: DataNodes {
+            holders: voters.clone(),
+            ..DataNodes::default()
+        },
         voters: Some(voters),
         is_switching_over: false,
     };

@@ -14,6 +14,7 @@ pub mod details;
 mod drills;
 pub mod example;
 mod links;
+mod member_changes;
 mod outages;
 mod primary_changes;
 mod report;

@@ -16,6 +16,9 @@ pub struct UpgradeStatus {
     pub held: bool,
     /// Whether the upgraded nodes can go back to the previous release.
     pub rollback_possible: bool,
+    /// What the finalization will change about the cluster's availability. It then waits for an operator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notice: Option<String>,
 }
 
 impl UpgradeStatus {
@@ -28,6 +31,7 @@ impl UpgradeStatus {
             upgraded_nodes: upgraded.map(|node| node.name.clone()).collect(),
             held: state.is_upgrade_held(),
             rollback_possible: state.can_roll_back(),
+            notice: state.finalization_notice().map(str::to_owned),
         }
     }
 
@@ -46,7 +50,13 @@ impl UpgradeStatus {
             format!("upgraded: {upgraded}; a rollback is possible")
         };
         let hold = if self.held { "; finalization is held" } else { "" };
-        format!("cluster version {}: {progress}{hold}", self.cluster_version)
+        let summary = format!("cluster version {}: {progress}{hold}", self.cluster_version);
+        match &self.notice {
+            Some(notice) => {
+                format!("{summary}; `conclave cluster upgrade finalize` ends the upgrade, and then {notice}")
+            }
+            None => summary,
+        }
     }
 }
 

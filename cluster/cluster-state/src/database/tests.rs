@@ -307,3 +307,49 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_member_is_added_at_once_only_if_no_election_can_miss_a_commit() {
+    let pair = || {
+        let mut state = DatabaseState::default();
+        state.reset_after_restore(NodeId(1), "7".into(), 1);
+        let kind = ChangeKind::QuorumMembers([NodeId(1), NodeId(2)].into());
+        state.apply(DatabaseCommand::Claim { epoch: 2, kind }).unwrap();
+        state
+            .apply(DatabaseCommand::Commit {
+                epoch: 2,
+                switch_lsn: None,
+            })
+            .unwrap();
+        state
+    };
+    let add = |epoch, node| DatabaseCommand::AddMember {
+        epoch,
+        node: NodeId(node),
+    };
+
+    let mut state = pair();
+    assert!(state.apply(add(1, 3)).is_err(), "the epoch is outdated");
+    state.apply(add(2, 3)).unwrap();
+    assert!(state.apply(add(3, 4)).is_err(), "four members need a larger majority");
+    let config = state.replication_config.unwrap();
+    assert_eq!((config.epoch, config.quorum_members.len(), config.acks), (3, 3, 1));
+
+    let mut state = pair();
+    state
+        .apply(DatabaseCommand::Claim {
+            epoch: 3,
+            kind: ChangeKind::Failover,
+        })
+        .unwrap();
+    assert!(state.apply(add(3, 3)).is_err(), "the election counts the old members");
+    let choice = DatabaseCommand::Choose {
+        epoch: 3,
+        node: NodeId(2),
+        parent: 1,
+        at: Lsn(9),
+    };
+    state.apply(choice).unwrap();
+    state.apply(add(3, 3)).unwrap();
+    assert_eq!((state.last_epoch, state.chosen), (3, Some(NodeId(2))));
+}

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use conclave_cluster_state::database::ReplicationConfig;
-use conclave_cluster_state::{NodeId, NodeRecord};
+use conclave_cluster_state::{DataNodes, NodeId, NodeRecord, Quorum};
 
 use super::report::{DatabaseCopy, MemberReport};
 
@@ -44,6 +44,7 @@ pub(crate) enum FileCheck {
 pub(crate) struct RemovalFacts {
     pub(crate) leaving: NodeId,
     pub(crate) nodes: Vec<NodeRecord>,
+    pub(crate) data_nodes: DataNodes,
     /// The voters, or `None` during a membership change.
     pub(crate) voters: Option<Vec<NodeId>>,
     /// It is absent if the database is external.
@@ -70,16 +71,41 @@ impl RemovalFacts {
         Ok(evidence.join("; "))
     }
 
-    /// Returns the nodes that stay and have responded.
+    /// Returns the nodes that stay, count and have responded.
     fn remaining(&self) -> impl Iterator<Item = (&NodeRecord, &MemberReport)> {
-        let staying = self.nodes.iter().filter(|node| node.id != self.leaving && node.alive);
+        let holders = self
+            .nodes
+            .iter()
+            .filter(|node| self.data_nodes.holders.contains(&node.id));
+        let staying = holders.filter(|node| node.id != self.leaving && node.alive);
         staying.filter_map(|node| Some((node, self.reports.get(&node.id)?)))
     }
 
-    /// Changing the Raft voters or the PostgreSQL quorum members requires a majority of the old set.
+    /// Returns whether the node stops counting before it is removed, so that no group depends on a node that cannot
+    /// return. A database without a working quorum cannot change its members, so an accepted loss skips this step,
+    /// unless Raft needs the node's vote for it.
+    pub(crate) fn steps_aside(&self) -> bool {
+        let needs_vote = self.helps_to_leave() && self.data_nodes.quorum().has_free_seat();
+        self.can_step_aside() && (needs_vote || self.check_database().is_ok())
+    }
+
+    fn can_step_aside(&self) -> bool {
+        let has_begun = self.data_nodes.leaving == Some(self.leaving);
+        !self.data_nodes.has_odd_voters && (has_begun || self.data_nodes.holders.contains(&self.leaving))
+    }
+
+    fn helps_to_leave(&self) -> bool {
+        self.can_step_aside() && self.reports.contains_key(&self.leaving)
+    }
+
+    /// Changing the Raft voters or the PostgreSQL quorum members requires a majority of the old set and of the new one.
     fn keeps_majority(&self, group: &[NodeId], working: &[&NodeRecord]) -> bool {
+        if group.len() == 1 || !group.contains(&self.leaving) {
+            return true;
+        }
         let count = working.iter().filter(|node| group.contains(&node.id)).count();
-        group.len() == 1 || !group.contains(&self.leaving) || count > group.len() / 2
+        let has_old_majority = count + usize::from(self.helps_to_leave()) >= Quorum::of(group.len()).majority();
+        has_old_majority && count >= Quorum::of(group.len() - 1).majority()
     }
 
     fn quorum_members(&self) -> Vec<NodeId> {
@@ -91,9 +117,16 @@ impl RemovalFacts {
     }
 
     fn check_majority(&self) -> Result<String, Objection> {
-        let voters = self.voters.as_ref().ok_or(Objection::MembershipChange)?;
+        let is_other = |id: NodeId| id != self.leaving;
+        let voters = self
+            .voters
+            .clone()
+            .filter(|_| !self.data_nodes.leaving.is_some_and(is_other));
+        let mut voters = voters.ok_or(Objection::MembershipChange)?;
+        // A joining node loses its vote when the group shrinks.
+        voters.retain(|id| !is_other(*id) || !self.data_nodes.joining.contains(id));
         let responding: Vec<&NodeRecord> = self.remaining().map(|(node, _)| node).collect();
-        let keeps_voters = self.keeps_majority(voters, &responding);
+        let keeps_voters = self.keeps_majority(&voters, &responding);
         let keeps_quorum_members = self.keeps_majority(&self.quorum_members(), &responding);
         if responding.is_empty() || !keeps_voters || !keeps_quorum_members {
             return Err(Objection::NoMajority);
@@ -240,6 +273,10 @@ mod tests {
         RemovalFacts {
             leaving: NodeId(3),
             nodes: (1..=3).map(node).collect(),
+            data_nodes: DataNodes {
+                holders: (1..=3).map(NodeId).collect(),
+                ..DataNodes::default()
+            },
             voters: Some((1..=3).map(NodeId).collect()),
             replication: Some(replication),
             files_version: 7,
@@ -311,6 +348,22 @@ mod tests {
         ));
         assert!(decide(&[1, 2], DataLoss::Accept).is_ok());
         assert!(decide(&[2], DataLoss::Refuse).is_ok());
+    }
+
+    #[test]
+    fn one_of_two_nodes_is_removed_only_while_it_runs() {
+        let mut facts = facts(&[], "", &Value::Null);
+        let pair = [NodeId(1), NodeId(3)];
+        facts.data_nodes.holders = pair.into();
+        facts.replication.as_mut().unwrap().quorum_members = pair.into();
+        facts.data_nodes.joining.insert(NodeId(2));
+        facts.reports.remove(&NodeId(2));
+        assert!(facts.steps_aside() && facts.decide(DataLoss::Refuse).is_ok());
+        facts.data_nodes.leaving = Some(NodeId(1));
+        assert_eq!(facts.decide(DataLoss::Refuse), Err(Objection::MembershipChange));
+        facts.data_nodes.leaving = None;
+        facts.reports.remove(&NodeId(3));
+        assert_eq!(facts.decide(DataLoss::Accept), Err(Objection::NoMajority));
     }
 
     #[test]

@@ -30,7 +30,7 @@ use self::links::Links;
 pub(crate) use self::processes::ProcessId;
 use self::processes::Processes;
 use crate::log_store::LogStore;
-use crate::types::{Group, LogId, Vote};
+use crate::types::{Group, LogId, StoredMembership, Vote};
 use crate::vote_message::VoteMessage;
 
 /// Whether this node takes part in Raft.
@@ -77,6 +77,7 @@ pub(crate) enum Protection {
     ProcessCheck,
     FullSizeProbes,
     StallCheck,
+    ReportedMembership,
 }
 
 impl Protection {
@@ -106,6 +107,8 @@ struct Evidence {
     uncertain_end: Option<LogId>,
     /// The end of the log when its uncommitted entries were last saved.
     saved_end: Option<LogId>,
+    /// The latest membership that a peer without a leader has reported.
+    reported_membership: Option<StoredMembership>,
 }
 
 /// Checks the Raft requests that this node sends and receives. Cheap to clone.

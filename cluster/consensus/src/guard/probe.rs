@@ -4,10 +4,11 @@ use conclave_proto::consensus::{ProbeRequest, ProbeResponse, ProbeSender, Proces
 use conclave_runtime::FailureTimeout;
 use openraft::async_runtime::WatchReceiver;
 
-use super::{ProcessId, Refusal, term_skips};
+use super::{ProcessId, Protection, Refusal, term_skips};
 use crate::Consensus;
+use crate::encoding::unpack;
 use crate::peers::Peer;
-use crate::types::{LogId, SnapshotMeta, Vote};
+use crate::types::{LogId, SnapshotMeta, StoredMembership, Vote};
 use crate::wire::{log_id_from_proto, log_id_to_proto};
 
 /// Timeout for finding out which process has a member's address. It is shorter than the timeout of the probe that waits
@@ -46,7 +47,11 @@ impl Consensus {
     /// Returns the other members in this node's Raft log.
     pub(super) fn raft_peers(&self) -> Vec<Peer> {
         let metrics = self.raft.server_metrics().borrow_watched().clone();
-        let others = metrics.membership_config.nodes().filter(|(id, _)| **id != self.me.0);
+        self.peers_in(&metrics.membership_config)
+    }
+
+    pub(super) fn peers_in(&self, membership: &StoredMembership) -> Vec<Peer> {
+        let others = membership.nodes().filter(|(id, _)| **id != self.me.0);
         let peers = others.map(|(id, node)| Peer {
             id: *id,
             address: node.addr.clone(),
@@ -65,6 +70,7 @@ impl Consensus {
             Some(sender) => self.judge_sender(node, sender).await,
             None => ProcessVerdict::Unverified,
         };
+        self.record_membership(&request.membership);
         let log = &self.guard.log;
         let metrics = self.raft.server_metrics().borrow_watched().clone();
         let saved_term = log.vote().map_or(0, |vote| vote.leader_id.term);
@@ -81,6 +87,29 @@ impl Consensus {
             is_sole_voter: voters == [self.me.0],
             padding: request.padding,
         }
+    }
+
+    /// Remembers the members that a peer knows. A node that has missed their joins could not find them otherwise.
+    fn record_membership(&self, encoded: &[u8]) {
+        if encoded.is_empty() || !Protection::ReportedMembership.is_enabled() {
+            return;
+        }
+        match unpack::<StoredMembership>(encoded) {
+            Ok(reported) => {
+                let known = &mut self.guard.evidence.lock().reported_membership;
+                if known.as_ref().is_none_or(|known| known.log_id() < reported.log_id()) {
+                    *known = Some(reported);
+                }
+            }
+            Err(error) => tracing::warn!(%error, "failed to decode the membership in a probe"),
+        }
+    }
+
+    /// Returns a membership that a peer has reported, if it is later than this node's own.
+    pub(super) fn later_membership(&self) -> Option<StoredMembership> {
+        let own = *self.raft.server_metrics().borrow_watched().membership_config.log_id();
+        let reported = self.guard.evidence.lock().reported_membership.clone();
+        reported.filter(|reported| *reported.log_id() > own)
     }
 
     async fn judge_sender(&self, node: u64, sender: ProbeSender) -> ProcessVerdict {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_cluster_state::Quorum;
 use conclave_proto::consensus::{ProbeRequest, ProbeSender, ProcessVerdict};
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{Job, Round, RoundError, RoundResult, Work};
@@ -19,6 +20,7 @@ use super::links::StallDetector;
 use super::probe::Position;
 use super::survey::{Admission, CLUSTER_START_WAIT, Survey};
 use super::{Guard, Participation, Protection, term_skips, uncertain_entries};
+use crate::encoding::pack;
 use crate::member::MAX_TASK_AGE;
 use crate::offload::Offload;
 use crate::peers::Peer;
@@ -148,7 +150,34 @@ impl Prober {
                 sequence: self.sequence,
             }),
             padding: Bytes::from(vec![0; padding]),
+            membership: self.membership_to_report(),
         }
+    }
+
+    fn membership_to_report(&self) -> Bytes {
+        if self.consensus.leadership.borrow().has_quorum {
+            return Bytes::new();
+        }
+        let metrics = self.consensus.raft.server_metrics().borrow_watched().clone();
+        pack(metrics.membership_config.as_ref())
+            .map(Bytes::from)
+            .unwrap_or_else(|error| {
+                tracing::warn!(%error, "failed to encode the membership for a probe");
+                Bytes::new()
+            })
+    }
+
+    /// Returns the peers to probe. A survey also asks those whose joins this node has missed.
+    fn peers_to_probe(&mut self) -> Vec<Peer> {
+        let mut peers = self.consensus.raft_peers();
+        if let Some(later) = self.consensus.later_membership().filter(|_| !self.guard.is_admitted()) {
+            self.survey
+                .record_later_voters(later.membership().get_joint_config().clone());
+            let mut missed = self.consensus.peers_in(&later);
+            missed.retain(|new| peers.iter().all(|known| known.id != new.id));
+            peers.extend(missed);
+        }
+        peers
     }
 
     /// Returns the responses, and the peers whose probe failed. A survey that is complete waits for no further peer.
@@ -157,7 +186,7 @@ impl Prober {
         let request = self.next_request();
         let is_surveying = !self.guard.is_admitted();
         let mut probes = FuturesUnordered::new();
-        for peer in self.consensus.raft_peers() {
+        for peer in self.peers_to_probe() {
             probes.push(probe(self.consensus.clone(), peer, request.clone()));
         }
         let mut positions = Positions::new();
@@ -221,7 +250,7 @@ impl Prober {
         let now = Instant::now();
         let has_majority = voter_sets(&self.consensus).iter().all(|voters| {
             let reached = voters.iter().filter(|id| **id == me || positions.contains_key(*id));
-            2 * reached.count() > voters.len()
+            reached.count() >= Quorum::of(voters.len()).majority()
         });
         self.guard
             .evidence

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use conclave_cluster_state::Quorum;
 use conclave_runtime::FailureTimeout;
 use tokio::time::Instant;
 
@@ -35,6 +36,8 @@ pub(super) struct Survey {
     me: u64,
     /// The sets of voters. There are two during a membership change.
     configs: Vec<BTreeSet<u64>>,
+    /// The sets of voters in a later membership, which this node has missed and a peer has reported.
+    reported_configs: Vec<BTreeSet<u64>>,
     positions: BTreeMap<u64, Position>,
     waiting_since: Option<Instant>,
 }
@@ -44,6 +47,7 @@ impl Survey {
         Self {
             me,
             configs,
+            reported_configs: Vec::new(),
             positions: BTreeMap::new(),
             waiting_since: None,
         }
@@ -51,6 +55,16 @@ impl Survey {
 
     pub(super) fn record(&mut self, node: u64, position: Position) {
         self.positions.insert(node, position);
+    }
+
+    pub(super) fn record_later_voters(&mut self, configs: Vec<BTreeSet<u64>>) {
+        self.reported_configs = configs;
+    }
+
+    fn has_majority(&self, configs: &[BTreeSet<u64>]) -> bool {
+        let is_majority =
+            |voters: &BTreeSet<u64>| voters.len() - self.count_silent(voters) >= Quorum::of(voters.len()).majority();
+        !configs.is_empty() && configs.iter().all(is_majority)
     }
 
     fn count_silent(&self, voters: &BTreeSet<u64>) -> usize {
@@ -61,7 +75,7 @@ impl Survey {
     pub(super) fn is_complete(&self) -> bool {
         self.configs.iter().all(|voters| {
             let silent = self.count_silent(voters);
-            silent == 0 || silent < voters.len() / 2
+            silent == 0 || silent + 1 < Quorum::of(voters.len()).majority()
         })
     }
 
@@ -83,8 +97,7 @@ impl Survey {
             let is_sole_voter = self.configs.iter().flatten().all(|id| *id == self.me);
             return Some(self.admission(is_sole_voter));
         }
-        let is_majority = |voters: &BTreeSet<u64>| 2 * self.count_silent(voters) < voters.len();
-        let has_majority = self.configs.iter().all(is_majority);
+        let has_majority = self.has_majority(&self.configs) || self.has_majority(&self.reported_configs);
         if !has_majority && !has_heard_leader {
             return None;
         }

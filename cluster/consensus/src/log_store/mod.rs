@@ -24,8 +24,8 @@ use crate::types::{Entry, Group, LogId, Vote};
 
 use cache::Cache;
 pub(crate) use cache::LogSize;
-pub(crate) use writer::Writer;
 use writer::{Write, WriteTimer};
+pub(crate) use writer::{Writer, intact_entries};
 
 /// Capacity of the write queue. openraft sends few writes at a time, so a full queue means that the disk has stalled.
 const QUEUE_CAPACITY: usize = 1024;

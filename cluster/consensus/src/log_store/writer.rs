@@ -320,6 +320,17 @@ impl Writer {
     }
 }
 
+/// Returns the intact entries of a damaged log, which have gaps. This function blocks.
+pub(crate) fn intact_entries(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<Entry>> {
+    let mut replay = Replay::default();
+    conclave_wal::salvage(disk, dir, &mut |frame| {
+        if let Err(error) = replay.frame(frame) {
+            tracing::warn!(%error, "skipping a frame of the Raft log that cannot be decoded");
+        }
+    })?;
+    Ok(replay.entries.into_values().collect())
+}
+
 /// Rebuilds the log from its frames at startup.
 #[derive(Default)]
 struct Replay {

@@ -19,6 +19,7 @@
 
 mod large_messages;
 mod linearizability;
+mod member_changes;
 mod mutants;
 mod network;
 mod node;
@@ -41,7 +42,8 @@ mod tests {
     use super::scenario::run_seed;
 
     /// Events that must occur in at least one run, to show that the simulation covers them.
-    const REQUIRED_EVENTS: [&str; 12] = [
+    const REQUIRED_EVENTS: [&str; 13] = [
+        "voters exchanged",
         "leader elected",
         "started an election because the leader's process exited",
         "log truncated",

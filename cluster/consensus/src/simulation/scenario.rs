@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_cluster_state::settings::{self, COPYING_FILES, REPLACED_NODE};
 use conclave_cluster_state::{ClusterState, Command, JoinToken, NodeId, NodePorts, Proposal, Response, TokenId};
+use conclave_types::CLUSTER_VERSION;
 use openraft::BasicNode;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
@@ -91,7 +93,9 @@ pub(super) fn run_scenario(seed: u64, verbose: bool, scenario: impl AsyncFnOnce(
         // If virtual time advances while no task can make progress, the simulation itself has deadlocked.
         let world = World::new(verbose);
         world.conditions(|conditions| conditions.delay_ms_max = 2);
-        match bootstrap(&world).await {
+        // One run in three is of a cluster whose upgrade is not finalized.
+        let version = if seed.is_multiple_of(3) { 5 } else { CLUSTER_VERSION };
+        match bootstrap(&world, version).await {
             Ok(()) => scenario(&world).await,
             Err(reason) => report_violation(format!("failed to bootstrap the group: {reason}")),
         }
@@ -146,7 +150,7 @@ pub(super) async fn propose(member: &Member, command: Command) -> Result<Respons
 }
 
 /// Registers another node with the group and returns its ID.
-async fn register(member: &Member, name: &str) -> Result<u64, String> {
+pub(super) async fn register(member: &Member, name: &str) -> Result<u64, String> {
     let token = JoinToken {
         id: TokenId(name.into()),
         secret_hash: "hash".into(),
@@ -166,7 +170,7 @@ async fn register(member: &Member, name: &str) -> Result<u64, String> {
     }
 }
 
-async fn bootstrap(world: &World) -> Result<(), String> {
+async fn bootstrap(world: &World, version: u32) -> Result<(), String> {
     node::start(world, 1).await;
     let (member, _) = world.target(1).ok_or("node 1 is not running")?;
     let members = BTreeMap::from([(1, BasicNode::new("node1:8300"))]);
@@ -179,13 +183,14 @@ async fn bootstrap(world: &World) -> Result<(), String> {
         node_name: "node1".into(),
         address: "node1".into(),
         ports: NodePorts::default(),
-        settings: BTreeMap::new(),
+        settings: [settings::CLUSTER_VERSION.entry(&version)].into(),
     };
     propose(&member, command).await?;
     node::take_image(world, 1);
     for name in ["node2", "node3"] {
         let id = register(&member, name).await?;
         node::start(world, id).await;
+        propose(&member, COPYING_FILES.of(id).clear()).await?;
     }
     let deadline = world.elapsed() + CONVERGENCE_TIMEOUT;
     while member.consensus.voters().is_none_or(|voters| voters.len() != 3) {
@@ -426,11 +431,33 @@ fn replace_node(world: &World) {
         node::start(&world, id).await;
         tokio::time::sleep(random_millis(200, 1500)).await;
         let removed = random_node(&world);
-        if removed != id && propose(&member, Command::RemoveNode(NodeId(removed))).await.is_ok() {
+        let can_remove = removed != id && exchange(&member, id, removed).await.is_ok();
+        if can_remove && propose(&member, Command::RemoveNode(NodeId(removed))).await.is_ok() {
             world.log(|| format!("node {removed} was removed"));
             count("node replaced");
         }
     });
+}
+
+/// Makes a new node count instead of an old one, and waits until the old one has lost its vote.
+async fn exchange(member: &Member, new: u64, old: u64) -> Result<(), String> {
+    if member.consensus.state().borrow().data_nodes().has_odd_voters {
+        return Ok(());
+    }
+    propose(member, REPLACED_NODE.of(new).put(&NodeId(old))).await?;
+    propose(member, COPYING_FILES.of(new).clear()).await?;
+    for _ in 0..50 {
+        if member
+            .consensus
+            .voters()
+            .is_some_and(|voters| !voters.contains(&NodeId(old)))
+        {
+            count("voters exchanged");
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Err("the old node still votes".into())
 }
 
 async fn heal(world: &World) {

@@ -144,6 +144,7 @@ fn join_node(root: &std::path::Path, member: &Node, name: &str, token: &str) -> 
     let dir = root.join(format!("{name}-{}", free_port()));
     let port = free_port();
     let options = JoinOptions {
+        replaces: None,
         data_dir: dir.clone(),
         node_name: name.into(),
         address: "127.0.0.1".into(),
@@ -483,6 +484,7 @@ fn duplicate_name_or_address_is_rejected_without_using_the_token() {
     let token = one.token(Duration::from_secs(60));
     let try_join = |name: &str, port: u16| {
         let options = JoinOptions {
+            replaces: None,
             data_dir: root.path().join(name).join(port.to_string()),
             node_name: name.into(),
             address: "127.0.0.1".into(),
@@ -509,6 +511,7 @@ fn duplicate_name_or_address_is_rejected_without_using_the_token() {
         .into_iter()
         .zip(tokens)
         .map(|(name, token)| JoinOptions {
+            replaces: None,
             data_dir: root.path().join(name),
             node_name: name.into(),
             address: "127.0.0.1".into(),
@@ -530,6 +533,7 @@ fn interrupted_join_can_be_retried_only_by_the_same_machine() {
     let port = free_port();
     let try_join = |machine: &str, token: &str| {
         let options = JoinOptions {
+            replaces: None,
             data_dir: root.path().join(machine),
             node_name: "node2".into(),
             address: "127.0.0.1".into(),

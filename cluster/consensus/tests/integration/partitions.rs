@@ -338,6 +338,7 @@ fn join_member(switch: &Switch, root: &Path, first: &Member, number: u8) -> Memb
         admin.create_join_token(Duration::from_secs(60)).await.unwrap()
     });
     let options = JoinOptions {
+        replaces: None,
         data_dir: dir.clone(),
         node_name: format!("node{number}"),
         address: address(number),

@@ -84,7 +84,7 @@ async fn database_can_be_restored_before_first_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn corrupt_log_error_explains_recovery() {
+async fn a_single_node_recovers_from_a_corrupt_log_as_its_error_says() {
     conclave_net::install_crypto_provider();
     let dir = tempfile::tempdir().unwrap();
     bootstrap_in(dir.path());
@@ -114,7 +114,33 @@ async fn corrupt_log_error_explains_recovery() {
         .expect("the node fails to start");
     let text = rejected.to_string();
     assert!(matches!(rejected, ConsensusError::Damaged(_)), "{text}");
-    for expected in ["damaged at byte", "conclave cluster remove", "conclave cluster restore"] {
+    for expected in ["damaged at byte", "conclave cluster remove", "conclave cluster recover"] {
         assert!(text.contains(expected), "{text}");
     }
+    let strict = StoppedNode::open(dir.path()).await.err();
+    assert!(matches!(strict, Some(ConsensusError::Damaged(_))));
+
+    let stopped = StoppedNode::salvage(dir.path(), "127.0.0.1", NodePorts::default())
+        .await
+        .unwrap();
+    let settings = stopped.state().settings();
+    assert!(!settings.contains_key("written0") && settings.contains_key("written4"));
+    let identity = NodeIdentity::load(&identity_dir(dir.path())).unwrap();
+    let recovered = stopped.recover(&identity, ADDRESS).await.unwrap();
+    assert!(recovered.damage_warning().unwrap().contains("damaged at byte"));
+    let consensus = start_in(dir.path(), &tasks).await.unwrap();
+    consensus.propose(Command::RotateCertificates).await.unwrap();
+    assert!(consensus.state().borrow().settings().contains_key("kept"));
+    let names: Vec<_> = dir
+        .path()
+        .read_dir()
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name())
+        .collect();
+    assert!(
+        names
+            .iter()
+            .any(|name| name.to_string_lossy().starts_with("raft.damaged-log-")),
+        "{names:?}"
+    );
 }

@@ -179,7 +179,7 @@ pub(super) async fn autopilot_health(api: &Api, request: &ApiRequest) -> Result<
             "StableSince": node.down_since.unwrap_or(node.joined_at).to_string(),
         }));
     }
-    let quorum = voters / 2 + 1;
+    let quorum = conclave_cluster_state::Quorum::of(voters).majority();
     let all_healthy = server_rows.iter().all(|server| server["Healthy"] == true);
     let body = json!({
         "Healthy": all_healthy && facts.role != Role::Stopped,

@@ -22,7 +22,7 @@ impl Metrics {
         let nodes = state.borrow().nodes().clone();
         let alive = nodes.values().filter(|node| node.alive).count();
         let voters = facts.members.values().filter(|member| member.voter).count();
-        let tolerated = alive.min(voters).saturating_sub(voters / 2 + 1);
+        let tolerated = conclave_cluster_state::Quorum::of(voters).spare(alive.min(voters));
         let flag = |on: bool| f64::from(u8::from(on));
         let contact_ages = facts.members.values().filter_map(|member| member.since_last_ack);
         let last_contact_ms = contact_ages.max().unwrap_or_default().as_secs_f64() * 1000.0;

@@ -213,6 +213,7 @@ async fn join_node(root: &Path, first: &Node, number: usize) -> Node {
     let admin = AdminClient::new(identity, "127.0.0.1", first.peer).unwrap();
     let token = admin.create_join_token(Duration::from_secs(60)).await.unwrap();
     join(&JoinOptions {
+        replaces: None,
         data_dir: dir.clone(),
         node_name: format!("node{number}"),
         address: "127.0.0.1".into(),

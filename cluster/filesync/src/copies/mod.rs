@@ -156,11 +156,12 @@ impl CopyCheck {
         let hashes: Vec<ContentHash> = parts.into_iter().map(|(hash, _)| hash).collect();
         let peers = &self.sources.peers;
         let mut requests = FuturesUnordered::new();
-        for node in peers.others() {
-            requests.push(peers.has_intact(node, &hashes));
+        let quorum = peers.write_quorum();
+        for node in &quorum.peers {
+            requests.push(peers.has_intact(*node, &hashes));
         }
-        let mut copies = 1;
-        while copies < peers.majority() {
+        let mut copies = quorum.own_copies;
+        while copies < quorum.majority {
             let Some(has_copy) = requests.next().await else {
                 return Ok(false);
             };

@@ -52,6 +52,14 @@ pub(crate) enum TransferError {
     /// The task that sends the chunks panicked or was cancelled.
     #[error("the task ended without a result")]
     Interrupted,
+    #[error("failed to read the contents back from this node's disk")]
+    Unreadable,
+}
+
+impl TransferError {
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        matches!(self, Self::Status(status) if status.code() == tonic::Code::ResourceExhausted)
+    }
 }
 
 /// The hash of a chunk for which a peer sent corrupt data.
@@ -72,6 +80,22 @@ pub(crate) struct Counters {
     pub(crate) bytes_received: AtomicU64,
     pub(crate) bytes_sent: AtomicU64,
     pub(crate) corrupt: AtomicU64,
+}
+
+/// The copies that a write needs.
+pub(crate) struct WriteQuorum {
+    /// The other nodes that count, with those that are considered alive first.
+    pub(crate) peers: Vec<NodeId>,
+    pub(crate) majority: usize,
+    /// One if this node counts, and zero while it is joining or leaving.
+    pub(crate) own_copies: usize,
+}
+
+impl WriteQuorum {
+    /// Returns how many of the peers must have a copy.
+    pub(crate) fn needed_peers(&self) -> usize {
+        self.majority - self.own_copies
+    }
 }
 
 type ChannelKey = (NodeId, String, u16, TrafficClass);
@@ -132,9 +156,16 @@ impl Peers {
         alive
     }
 
-    /// Returns the number of nodes that form a majority of the cluster.
-    pub(crate) fn majority(&self) -> usize {
-        self.consensus.state().borrow().nodes().len() / 2 + 1
+    /// Returns the nodes whose copies count, and how many a write needs.
+    pub(crate) fn write_quorum(&self) -> WriteQuorum {
+        let data_nodes = self.consensus.state().borrow().data_nodes();
+        let mut peers = self.others();
+        peers.retain(|node| data_nodes.holders.contains(node));
+        WriteQuorum {
+            peers,
+            majority: data_nodes.quorum().majority(),
+            own_copies: usize::from(data_nodes.holders.contains(&self.consensus.me())),
+        }
     }
 
     fn channel(&self, node: NodeId, class: TrafficClass) -> Result<Channel, TransferError> {

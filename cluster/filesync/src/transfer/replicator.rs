@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
+use conclave_cluster_state::files::ContentHash;
 use conclave_runtime::{TaskHandle, Tasks};
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
@@ -45,7 +46,35 @@ pub(crate) struct ChunkReplicator {
     /// The transfers. Each returns its peer, which has then stored every batch that was queued for it.
     running: JoinSet<Result<NodeId, TransferError>>,
     majority: usize,
+    own_copies: usize,
+    spares: Option<Spares>,
     last_error: Arc<Mutex<String>>,
+}
+
+/// The peers that get no batches during the write. They get them from this node's disk if too few others stored them.
+struct Spares {
+    nodes: Vec<NodeId>,
+    batches: Vec<Vec<ContentHash>>,
+    store: ChunkStore,
+    peers: Peers,
+}
+
+impl Spares {
+    async fn send_to(&self, node: NodeId) -> Result<(), TransferError> {
+        for hashes in self.batches.clone() {
+            let store = self.store.clone();
+            let read = move |hash| {
+                Some(Chunk {
+                    hash,
+                    bytes: store.get(hash)?,
+                })
+            };
+            let chunks = tokio::task::spawn_blocking(move || hashes.into_iter().map(read).collect::<Option<Vec<_>>>());
+            let chunks = chunks.await?.ok_or(TransferError::Unreadable)?;
+            self.peers.send_chunks(node, &chunks).await?;
+        }
+        Ok(())
+    }
 }
 
 /// Writes batches to this node's own disk.
@@ -93,13 +122,20 @@ fn store_batch(store: &ChunkStore, batch: &[Chunk]) -> Result<Lease, FileSyncErr
 impl ChunkReplicator {
     /// Starts the tasks that store and send the batches.
     pub(crate) fn start(store: &ChunkStore, peers: &Peers, tasks: &Tasks) -> Self {
-        let majority = peers.majority();
+        let mut quorum = peers.write_quorum();
         let last_error = Arc::new(Mutex::new("no other node responded".to_owned()));
         let mut running = JoinSet::new();
         // Sending to all peers would make this node's network link the bottleneck, so it uses only one more than the
         // majority needs. The remaining nodes fetch the chunks.
-        let count = majority.max(2);
-        let targets = peers.others().into_iter().take(count).map(|node| {
+        let count = quorum.peers.len().min(quorum.needed_peers() + 1);
+        let spare_nodes = quorum.peers.split_off(count);
+        let spares = (!spare_nodes.is_empty()).then(|| Spares {
+            nodes: spare_nodes,
+            batches: Vec::new(),
+            store: store.clone(),
+            peers: peers.clone(),
+        });
+        let targets = quorum.peers.into_iter().map(|node| {
             let (queue, batches) = mpsc::channel::<Batch>(BATCH_QUEUE_CAPACITY);
             let peers = peers.clone();
             let last_error = Arc::clone(&last_error);
@@ -125,7 +161,9 @@ impl ChunkReplicator {
             local: LocalWriter::start(store, tasks),
             targets: targets.collect(),
             running,
-            majority,
+            majority: quorum.majority,
+            own_copies: quorum.own_copies,
+            spares,
             last_error,
         }
     }
@@ -133,8 +171,11 @@ impl ChunkReplicator {
     /// Queues one batch for this node's disk and for the peers. Returns `false` if an earlier batch failed on this
     /// node's disk; [`Self::finish`] then returns the error.
     pub(crate) async fn add(&mut self, chunks: Vec<Chunk>) -> bool {
+        if let Some(spares) = &mut self.spares {
+            spares.batches.push(chunks.iter().map(|chunk| chunk.hash).collect());
+        }
         let batch: Batch = Arc::new(chunks);
-        let to_peers = send_all(&self.targets, &batch, self.majority.saturating_sub(1));
+        let to_peers = send_all(&self.targets, &batch, self.majority - self.own_copies);
         let (local, accepted) = tokio::join!(self.local.queue.send(Arc::clone(&batch)), to_peers);
         self.targets.retain(|target| accepted.contains(&target.node));
         local.is_ok()
@@ -149,26 +190,37 @@ impl ChunkReplicator {
         // A peer that was dropped for being slow also finishes without an error, but it lacks the later batches.
         let complete: Vec<NodeId> = self.targets.drain(..).map(|target| target.node).collect();
         let leases = self.local.finish().await?;
-        let mut stored = 1;
+        let mut stored = self.own_copies;
         let mut is_out_of_space = false;
         while stored < self.majority {
             match self.running.join_next().await {
                 Some(Ok(Ok(node))) if complete.contains(&node) => stored += 1,
-                Some(Ok(Err(TransferError::Status(status)))) => {
-                    is_out_of_space |= status.code() == tonic::Code::ResourceExhausted;
-                }
+                Some(Ok(Err(error))) => is_out_of_space |= error.is_out_of_space(),
                 Some(_) => {}
-                None => {
-                    let last_error = self.last_error.lock().clone();
-                    let majority = self.majority;
-                    return Err(FileSyncError::TooFewCopies {
-                        stored,
-                        wanted: majority,
-                        last: last_error,
-                        is_out_of_space,
-                    });
+                None => break,
+            }
+        }
+        let mut last_error = self.last_error.lock().clone();
+        while stored < self.majority
+            && let Some(spares) = &mut self.spares
+            && !spares.nodes.is_empty()
+        {
+            let node = spares.nodes.remove(0);
+            match spares.send_to(node).await {
+                Ok(()) => stored += 1,
+                Err(error) => {
+                    is_out_of_space |= error.is_out_of_space();
+                    last_error = format!("node {node}: {error}");
                 }
             }
+        }
+        if stored < self.majority {
+            return Err(FileSyncError::TooFewCopies {
+                stored,
+                wanted: self.majority,
+                last: last_error,
+                is_out_of_space,
+            });
         }
         // Transfers to slightly slower peers continue, because those peers would otherwise fetch the same chunks soon.
         self.running.detach_all();
@@ -217,6 +269,8 @@ mod tests {
             targets: Vec::new(),
             running: JoinSet::new(),
             majority: 2,
+            own_copies: 1,
+            spares: None,
             last_error: Arc::default(),
         };
         for (node, (delay, fails)) in [NodeId(2), NodeId(3)].into_iter().zip(peers) {

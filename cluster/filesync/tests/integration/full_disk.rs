@@ -174,3 +174,17 @@ fn tree_on_full_disk_keeps_old_version_until_new_one_fits() {
         assert_eq!(count(&node.root().join(".conclave-staging")), 0, "nothing is left over");
     }
 }
+
+#[test]
+fn an_upload_goes_to_any_majority_that_has_room() {
+    if !require(Capability::Namespaces) {
+        return;
+    }
+    // The first node sends to the nodes 2, 3 and 4 at first.
+    let cluster = Cluster::with_small_disks(5, &[("node2", "size=100m"), ("node3", "size=100m")]);
+    let content = random_bytes(10 << 20, 1);
+    cluster.nodes[0].put("plugins/file", &content);
+    for node in &cluster.nodes[3..] {
+        assert!(node.status().chunk_bytes >= content.len() as u64);
+    }
+}

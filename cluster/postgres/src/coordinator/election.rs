@@ -2,7 +2,8 @@
 //!
 //! The most advanced node of a majority has every acknowledged commit, provided that no node of that majority has
 //! forgotten one. A node is therefore *proven* only if it has caught up with a primary since its last start. A majority
-//! of proven nodes decides at once. Otherwise, the election compares all nodes that are running.
+//! of proven nodes decides at once. Otherwise, the election compares all nodes that are running. Among an even number
+//! of members, half of them are as good as a majority here.
 
 use std::cmp::Reverse;
 
@@ -104,7 +105,7 @@ fn winner<'a, 'b>(
     let is_wanted = |id: NodeId| (id == config.primary) == keeps_primary && is_allowed(id);
     let eligible = promises.iter().filter(|promise| promise.position >= Some(required));
     let has_waited = view.change_age_ms > view.scaled(MAJORITY_TIMEOUT_MS);
-    if promises.len() < config.majority() {
+    if promises.len() < config.quorum().overlap() {
         // Too few nodes with usable data may be left, for example if two standbys have lost theirs. The promise of the
         // one node that had every commit is then sufficient, because no other node could get a commit acknowledged.
         let had_all_commits = view.database.most_advanced_node()?;
@@ -146,7 +147,7 @@ fn required_position(
     let proven = promises.iter().filter(|promise| promise.is_proven);
     let mut positions: Vec<WalPosition> = proven.filter_map(|promise| promise.position).collect();
     positions.sort_unstable();
-    match positions.get(config.majority() - 1) {
+    match positions.get(config.quorum().overlap() - 1) {
         Some(leads_majority) => Some(acknowledged.max(*leads_majority)),
         None if missing.iter().any(|id| is_awaited(view, *id)) => None,
         None => Some(highest),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use conclave_cluster_state::NodeId;
-use conclave_cluster_state::database::{ChangeKind, DatabaseState, ReplicationConfig};
+use conclave_cluster_state::database::{ChangeKind, DatabaseState};
 use serde::{Deserialize, Serialize};
 
 use crate::DatabaseError;
@@ -102,7 +102,8 @@ impl EpochPromise {
     }
 
     /// Derives the goal from the epoch promise or the committed configuration, whichever is newer.
-    pub(crate) fn goal(&self, config: Option<&ReplicationConfig>, me: NodeId) -> Goal {
+    pub(crate) fn goal(&self, database: &DatabaseState, me: NodeId) -> Goal {
+        let config = database.replication_config.as_ref();
         let committed_epoch = config.map_or(0, |config| config.epoch);
         let command = self
             .order
@@ -144,6 +145,12 @@ impl EpochPromise {
                 epoch: *epoch,
                 quorum_members: quorum_members.clone(),
                 old_members: Some(old_members.clone()),
+            },
+            // An election has gone on without this primary. The configuration may by now have a member that was added
+            // for the candidate, and that has not promised to reject this epoch.
+            (None, Some(config)) if config.primary == me && database.chosen.is_some() => Goal::Standby {
+                epoch: config.epoch,
+                upstream: None,
             },
             (None, Some(config)) if config.primary == me => Goal::Primary {
                 epoch: config.epoch,
@@ -188,19 +195,24 @@ impl EpochPromiseFile {
 
 #[cfg(test)]
 mod tests {
-    use conclave_cluster_state::database::{DatabaseCommand, Lsn};
+    use conclave_cluster_state::database::{DatabaseCommand, Lsn, ReplicationConfig};
 
     use super::*;
 
-    fn config(epoch: u64, primary: u64) -> ReplicationConfig {
+    fn database(epoch: u64, primary: u64) -> DatabaseState {
         let quorum_members = BTreeSet::from([NodeId(1), NodeId(2), NodeId(3)]);
-        ReplicationConfig {
+        let config = ReplicationConfig {
             epoch,
             primary: NodeId(primary),
             quorum_members,
             acks: 1,
             timeline: 1,
             switch_lsn: Lsn(0),
+        };
+        DatabaseState {
+            replication_config: Some(config),
+            last_epoch: epoch,
+            ..DatabaseState::default()
         }
     }
 
@@ -231,21 +243,21 @@ mod tests {
     fn goal_follows_newer_of_promise_and_config() {
         let mut promise = EpochPromise::default();
         let me = NodeId(1);
-        assert_eq!(promise.goal(None, me), Goal::Wait);
+        assert_eq!(promise.goal(&DatabaseState::default(), me), Goal::Wait);
         assert!(matches!(
-            promise.goal(Some(&config(1, 1)), me),
+            promise.goal(&database(1, 1), me),
             Goal::Primary { epoch: 1, .. }
         ));
         promise.accept(&DriverCommand::PromiseEpoch { epoch: 2 });
         assert_eq!(
-            promise.goal(Some(&config(1, 1)), me),
+            promise.goal(&database(1, 1), me),
             Goal::Standby {
                 epoch: 2,
                 upstream: None
             }
         );
         assert_eq!(
-            promise.goal(Some(&config(2, 3)), me),
+            promise.goal(&database(2, 3), me),
             Goal::Standby {
                 epoch: 2,
                 upstream: Some(NodeId(3))
@@ -254,12 +266,16 @@ mod tests {
     }
 
     #[test]
+    fn a_primary_without_a_promise_steps_down_once_its_successor_is_chosen() {
+        let mut database = database(1, 1);
+        database.chosen = Some(NodeId(2));
+        let goal = EpochPromise::default().goal(&database, NodeId(1));
+        assert!(matches!(goal, Goal::Standby { upstream: None, .. }), "{goal:?}");
+    }
+
+    #[test]
     fn promise_catches_up_with_the_epoch_in_raft() {
-        let mut database = DatabaseState {
-            replication_config: Some(config(4, 1)),
-            last_epoch: 4,
-            ..DatabaseState::default()
-        };
+        let mut database = database(4, 1);
         let kind = ChangeKind::Failover;
         database.apply(DatabaseCommand::Claim { epoch: 5, kind }).unwrap();
         for (epoch, expected_upstream) in [(3, None), (5, Some(NodeId(3))), (9, None)] {
@@ -273,7 +289,7 @@ mod tests {
                 epoch: 5,
                 upstream: expected_upstream,
             };
-            assert_eq!(promise.goal(database.replication_config.as_ref(), NodeId(2)), expected);
+            assert_eq!(promise.goal(&database, NodeId(2)), expected);
         }
     }
 

@@ -21,6 +21,7 @@ mod probe;
 mod programs;
 pub(crate) mod repair;
 mod repair_steps;
+mod rewind;
 pub(crate) mod server_settings;
 pub(crate) mod session;
 mod settings_sync;
@@ -251,7 +252,7 @@ impl Driver {
         let mut promise = self.shared.promise.lock();
         *promise = next;
         // The gates must close before the response is sent, so that no traffic from an older epoch passes after it.
-        let goal = promise.goal(self.shared.database_state().replication_config.as_ref(), self.shared.me);
+        let goal = promise.goal(&self.shared.database_state(), self.shared.me);
         drop(promise);
         self.shared.close_gates(&goal);
         self.shared.wake.notify_one();
@@ -400,8 +401,13 @@ impl Driver {
             tracing::warn!(%error, "failed to look for kept data directories");
             Vec::new()
         });
+        let uncertain_wal = rewind::kept_wal(layout).unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to look for kept WAL");
+            None
+        });
         ManagedPostgres {
             lost_writes,
+            uncertain_wal,
             process: layout.postmaster().map(|server| server.pid),
             checksums: Some(self.shared.integrity.details()),
             observation: self.observation(),
@@ -436,7 +442,7 @@ impl Shared {
         let is_confirmed = *self.confirmed.borrow();
         let database_state = self.database_state();
         let promise = self.promise.lock();
-        let goal = promise.goal(database_state.replication_config.as_ref(), self.me);
+        let goal = promise.goal(&database_state, self.me);
         let stale = !is_confirmed && matches!(goal, Goal::Primary { .. } | Goal::Promote { .. } | Goal::Drain { .. });
         (if stale { Goal::Wait } else { goal }, promise.epoch)
     }

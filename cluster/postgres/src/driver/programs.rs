@@ -279,6 +279,11 @@ impl Programs {
         }
     }
 
+    /// Returns the highest timeline that has a history file. The first timeline has none.
+    pub(crate) fn latest_timeline(&self) -> Result<u32, DatabaseError> {
+        Ok(self.timelines().list()?.into_iter().max().unwrap_or(1))
+    }
+
     /// Returns the running postmaster of this data directory.
     pub(crate) fn postmaster(&self) -> Option<Process> {
         self.layout.postmaster()

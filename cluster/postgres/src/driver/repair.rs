@@ -46,6 +46,8 @@ pub(crate) struct Findings {
     pub(crate) is_wal_removed: bool,
     /// Whether the primary can commit without this standby.
     pub(crate) is_spare: bool,
+    /// Whether an operator has requested a rebuild of one of two nodes, for which commits must wait.
+    pub(crate) may_pause_commits: bool,
     /// The repairs of the other nodes.
     pub(crate) other_repairs: Vec<Repair>,
 }
@@ -78,7 +80,7 @@ pub(crate) fn is_spare(me: NodeId, database: &DatabaseState, is_streaming: impl 
     database.replication_config.as_ref().is_some_and(|config| {
         let members = config.quorum_members.iter();
         let others = members.filter(|id| ![me, config.primary].contains(id));
-        others.filter(|id| is_streaming(**id)).count() + 1 >= config.majority()
+        others.filter(|id| is_streaming(**id)).count() + 1 >= config.quorum().majority()
     })
 }
 
@@ -92,6 +94,8 @@ pub(crate) struct RepairState {
     pub(crate) end: Option<WalPosition>,
     /// The end of the received WAL at the same time.
     pub(crate) received: Option<Lsn>,
+    /// Whether the WAL that the current repair discards may have been acknowledged.
+    pub(crate) is_tail_uncertain: bool,
     last_progress: Duration,
     next_check: Duration,
     next_retry: Duration,
@@ -178,6 +182,7 @@ impl RepairState {
             return None;
         }
         self.ahead_on_timeline = None;
+        self.is_tail_uncertain = findings.is_tail_uncertain;
         let Some(reason) = self.reason(view, findings) else {
             self.current = None;
             self.empty_checks += 1;
@@ -185,7 +190,7 @@ impl RepairState {
             return is_due.then_some(Step::RestartStandby);
         };
         // With any other reason, the standby cannot acknowledge commits as it is.
-        let is_needed = reason == RepairReason::Rebuild && !findings.is_spare;
+        let is_needed = reason == RepairReason::Rebuild && !findings.is_spare && !findings.may_pause_commits;
         let is_running = !is_needed && !findings.must_wait(reason);
         self.current = Some(Repair { reason, is_running });
         if !is_running {
@@ -213,19 +218,18 @@ impl RepairState {
         if findings.is_ahead() || !has_acknowledged_wal {
             return Some(RepairReason::LostWrites);
         }
-        let has_diverged = matches!(
-            findings.relation,
-            Some(WalRelation::Branched | WalRelation::Conflicting)
-        );
-        if has_diverged && findings.is_tail_uncertain {
-            return Some(RepairReason::UncertainWal);
+        // `pg_rewind` does nothing if both servers are on the same timeline.
+        let has_other_timeline = self.end.is_some_and(|end| end.timeline != findings.timeline);
+        let can_rewind = has_other_timeline && self.rewound_from != self.end;
+        match findings.relation.filter(|_| findings.is_tail_uncertain) {
+            Some(WalRelation::Branched) if can_rewind => return Some(RepairReason::UncertainWal),
+            Some(WalRelation::Branched | WalRelation::Conflicting) => return Some(RepairReason::ConflictingWal),
+            _ => {}
         }
         let local_reason = self.local_reason(view);
         if local_reason.is_some_and(|reason| reason != RepairReason::Rebuild) {
             return local_reason;
         }
-        // `pg_rewind` does nothing if both servers are on the same timeline.
-        let has_other_timeline = self.end.is_some_and(|end| end.timeline != findings.timeline);
         match findings.relation {
             Some(WalRelation::Branched) if self.rewound_from == self.end => Some(RepairReason::ConflictingWal),
             Some(WalRelation::Branched) if has_other_timeline => Some(RepairReason::UnacknowledgedWal),
@@ -273,6 +277,10 @@ impl RepairState {
     pub(crate) fn record_failure(&mut self, reason: RepairReason, now: Duration) {
         self.withdraw();
         self.next_check = now + CHECK_INTERVAL;
+        if reason.is_rewind() {
+            // A rewind that has failed has either changed nothing, or left a directory that must be replaced.
+            self.rewound_from = None;
+        }
         if reason == RepairReason::Rebuild {
             self.next_retry = now + RETRY_INTERVAL;
         }

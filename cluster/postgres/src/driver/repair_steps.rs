@@ -11,12 +11,11 @@ use conclave_status::details::{Repair, RepairReason};
 use futures::future::join_all;
 
 use super::decide::DriverView;
-use super::kept_data;
 use super::programs::ShutdownMode;
 use super::repair::{self, Findings};
 use super::session::{CopySource, Session};
 use super::task::DriverTask;
-use super::{Driver, version_of};
+use super::{Driver, kept_data, rewind, version_of};
 use crate::{DatabaseError, lost_writes};
 
 /// Timeout for asking the cluster, which may include a checkpoint on the primary.
@@ -37,6 +36,8 @@ enum SourceQuery {
     Describe,
     /// Also write a commit, and wait until a quorum has acknowledged it.
     Commit,
+    /// Also measure its databases.
+    Measure,
 }
 
 impl DriverTask {
@@ -67,6 +68,7 @@ impl DriverTask {
             version_differs: local_version.is_some_and(|version| version != source.version),
             is_wal_removed: state.repair.received.is_some_and(|lsn| source.has_removed(lsn)),
             is_spare: self.is_spare(&source),
+            may_pause_commits: self.may_pause_commits(),
             is_tail_uncertain: state.is_tail_uncertain(view.raft_term),
             ..Findings::default()
         };
@@ -113,7 +115,11 @@ impl DriverTask {
                 let commit = "SELECT pg_logical_emit_message(true, 'conclave', 'quorum probe')";
                 session.execute("write a probe commit", commit).await?;
             }
-            session.prepare_as_source().await
+            let mut source = session.prepare_as_source().await?;
+            if let Some(source) = source.as_mut().filter(|_| matches!(query, SourceQuery::Measure)) {
+                source.table_bytes = session.size_of_databases().await?;
+            }
+            Ok::<_, DatabaseError>(source)
         };
         let source = tokio::select! {
             source = querying => source?,
@@ -130,6 +136,13 @@ impl DriverTask {
             node.is_some_and(|node| source.standbys.contains(&node.name))
         };
         repair::is_spare(self.shared.me, state.database(), is_streaming)
+    }
+
+    fn may_pause_commits(&self) -> bool {
+        let state = Arc::clone(&self.shared.state.borrow());
+        let is_requested = self.shared.integrity.pending_request(&state, self.shared.me).is_some();
+        let config = state.database().replication_config.as_ref();
+        is_requested && config.is_some_and(|config| config.quorum_members.len() == 2)
     }
 
     /// Stops the server, unless the disk has no room for a copy.
@@ -168,7 +181,21 @@ impl DriverTask {
     }
 
     async fn rewind(&self, reason: RepairReason) -> Result<(), DatabaseError> {
-        self.record_step(StepKind::DatabaseRewound, "rewound its database", reason.evidence())?;
+        let layout = &self.programs.layout;
+        let source = self.query_source(SourceQuery::Measure).await?;
+        let mut action = "rewound its database".to_owned();
+        if let Some(end) = self
+            .driver_state
+            .repair
+            .end
+            .filter(|_| reason == RepairReason::UncertainWal)
+        {
+            let kept = rewind::keep_wal(layout, source.segment_size, self.driver_state.acknowledged_end(), end);
+            let name = kept.map_err(DatabaseError::file("keep the WAL of", &layout.data))?;
+            action = format!("{action}, and keeps the discarded WAL in postgres/{name}");
+        }
+        rewind::check_room(&layout.data, &source)?;
+        self.record_step(StepKind::DatabaseRewound, &action, reason.evidence())?;
         // The crash recovery that `pg_rewind` may run first does not work on a standby.
         let signal = self.programs.layout.standby_signal();
         if signal.exists() {
@@ -205,7 +232,9 @@ impl DriverTask {
         let me = self.shared.me;
         let kept = match reason {
             RepairReason::LostWrites => lost_writes::new_name(&self.programs.layout),
-            RepairReason::UncertainWal => lost_writes::UNCERTAIN.to_owned(),
+            RepairReason::ConflictingWal if self.driver_state.repair.is_tail_uncertain => {
+                lost_writes::UNCERTAIN.to_owned()
+            }
             _ if self.shared.integrity.needs_rebuild(&state, me) => KEPT_BY_REBUILD.to_owned(),
             _ => kept_data::reusable_name(&self.programs.layout.base).to_owned(),
         };
@@ -258,7 +287,7 @@ impl DriverTask {
 
     /// Returns when commits or a failover need this standby's old data.
     async fn until_needed(&self, reason: RepairReason) {
-        let can_acknowledge = reason == RepairReason::Rebuild;
+        let can_acknowledge = reason == RepairReason::Rebuild && !self.may_pause_commits();
         let mut failed_checks = 0;
         while failed_checks < MAX_FAILED_CHECKS {
             tokio::time::sleep(SPARE_CHECK_INTERVAL).await;
@@ -271,19 +300,22 @@ impl DriverTask {
 
 /// Fails unless the disk has room for a second copy of the tables in the data directory `data`.
 fn check_room(data: &Path) -> Result<(), DatabaseError> {
+    require_free_space(data, "copy", size_of_files(&data.join("base")) + SPARE_BYTES)
+}
+
+pub(super) fn require_free_space(data: &Path, purpose: &str, needed: u64) -> Result<(), DatabaseError> {
     let free = conclave_runtime::free_bytes(data).map_err(DatabaseError::file("read the free space of", data))?;
-    let needed = size_of_files(&data.join("base")) + SPARE_BYTES;
     if free < needed {
         let needed = needed >> 20;
         let free = free >> 20;
-        let reason = format!("the copy needs {needed} MiB, but the disk has only {free} MiB free");
+        let reason = format!("the {purpose} needs {needed} MiB, but the disk has only {free} MiB free");
         return Err(DatabaseError::Unexpected(reason));
     }
     Ok(())
 }
 
 /// Returns the size of the files below `dir`. It skips those that cannot be read, since the directory may be damaged.
-fn size_of_files(dir: &Path) -> u64 {
+pub(super) fn size_of_files(dir: &Path) -> u64 {
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => size_of_files(&entry.path()),
         Ok(metadata) => metadata.len(),

@@ -91,16 +91,24 @@ pub(crate) struct CopySource {
     pub(crate) version: u32,
     /// Names of the standbys that stream from the primary.
     pub(crate) standbys: BTreeSet<String>,
-    /// The numbers of the primary's WAL segments.
-    segments: Vec<u64>,
-    segment_size: SegmentSize,
+    /// The timeline and the number of each of the primary's WAL segments.
+    pub(super) segments: Vec<(u32, u64)>,
+    pub(crate) segment_size: SegmentSize,
+    /// The size of the primary's databases, or zero if it was not measured.
+    pub(crate) table_bytes: u64,
 }
 
 impl CopySource {
     /// Returns whether the primary has later WAL, but no longer the segment that contains `lsn`.
     pub(crate) fn has_removed(&self, lsn: Lsn) -> bool {
         let needed = self.segment_size.number_at(lsn);
-        !self.segments.contains(&needed) && self.segments.iter().any(|segment| *segment > needed)
+        let numbers = || self.segments.iter().map(|(_, number)| *number);
+        numbers().all(|number| number != needed) && numbers().any(|number| number > needed)
+    }
+
+    pub(crate) fn segment_names(&self) -> impl Iterator<Item = String> {
+        let name = |(timeline, number): &(u32, u64)| self.segment_size.file_name(*timeline, *number);
+        self.segments.iter().map(name)
     }
 }
 
@@ -269,9 +277,17 @@ impl Session {
             timeline: timeline.unsigned_abs(),
             version: row.get::<_, i32>(2).unsigned_abs(),
             standbys: row.get::<_, Vec<String>>(3).into_iter().collect(),
-            segments: segments.map(|(_, number)| number).collect(),
+            segments: segments.collect(),
             segment_size,
+            table_bytes: 0,
         }))
+    }
+
+    pub(crate) async fn size_of_databases(&self) -> Result<u64, DatabaseError> {
+        let sql = "SELECT sum(pg_database_size(oid))::bigint FROM pg_database";
+        let row = self.client.query_one(sql, &[]).await;
+        let row = row.map_err(DatabaseError::query("measure the databases"))?;
+        Ok(row.get::<_, i64>(0).unsigned_abs())
     }
 
     async fn observe(&self) -> Result<Row, tokio_postgres::Error> {

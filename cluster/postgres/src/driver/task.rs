@@ -399,7 +399,7 @@ impl DriverTask {
     fn open_gate(&self, epoch: u64, open: impl FnOnce(&mut Gates)) {
         let database = self.shared.database_state();
         let promise = self.shared.promise.lock();
-        let goal = promise.goal(database.replication_config.as_ref(), self.shared.me);
+        let goal = promise.goal(&database, self.shared.me);
         let is_still_primary = match goal {
             Goal::Primary { epoch: goal_epoch, .. } | Goal::Promote { epoch: goal_epoch, .. } => goal_epoch == epoch,
             _ => false,
@@ -419,9 +419,7 @@ impl DriverTask {
             return;
         }
         let promise = self.shared.promise.lock();
-        if promise.epoch == promised_epoch
-            && promise.goal(self.shared.database_state().replication_config.as_ref(), self.shared.me) == *goal
-        {
+        if promise.epoch == promised_epoch && promise.goal(&self.shared.database_state(), self.shared.me) == *goal {
             self.shared.gates.send_if_modified(|gates| {
                 let before = *gates;
                 gates.open_upstream(goal);

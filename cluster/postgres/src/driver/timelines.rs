@@ -146,7 +146,7 @@ impl Timelines<'_> {
     }
 
     /// Returns the timelines that have a history file, in ascending order.
-    fn list(&self) -> Result<Vec<u32>, DatabaseError> {
+    pub(super) fn list(&self) -> Result<Vec<u32>, DatabaseError> {
         let list = || -> std::io::Result<Vec<u32>> {
             let mut timelines = Vec::new();
             for entry in std::fs::read_dir(&self.wal)? {

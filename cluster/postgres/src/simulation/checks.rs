@@ -27,6 +27,12 @@ pub(super) struct Checks {
     pub(super) stale_epoch: Option<u64>,
     /// Whether a node may report lost writes. A standby that has missed the growth of the quorum can do so needlessly.
     pub(super) may_report_loss: bool,
+    /// The nodes that have ever counted for commits.
+    counted: BTreeSet<NodeId>,
+    /// The nodes that the operator has removed.
+    pub(super) given_up: BTreeSet<NodeId>,
+    /// Each node that the operator has joined in the place of another one, with that one.
+    pub(super) replaced: BTreeMap<NodeId, NodeId>,
     pub(super) violation: Option<String>,
 }
 
@@ -42,6 +48,9 @@ impl Checks {
             acknowledged: 0,
             stale_epoch: None,
             may_report_loss: false,
+            counted: BTreeSet::new(),
+            given_up: BTreeSet::new(),
+            replaced: BTreeMap::new(),
             violation: None,
         }
     }
@@ -91,6 +100,18 @@ impl Checks {
         }
     }
 
+    /// Checks a commit that a primary has acknowledged although no standby has it.
+    pub(super) fn on_single_copy(&mut self, node: NodeId, record: Record) {
+        let replaced = self.counted.iter().filter_map(|id| self.replaced.get(id));
+        let gone: BTreeSet<NodeId> = replaced.chain(&self.given_up).copied().collect();
+        let expected = &self.counted - &gone;
+        if expected.len() > 1 && !self.probe_commits.contains(&record) {
+            self.fail(format!(
+                "{node} acknowledges a single copy of {record:?}, but the cluster has {expected:?}"
+            ));
+        }
+    }
+
     /// Checks a client's read from a primary that accepts clients.
     pub(super) fn on_read(&mut self, wal: &Wal, node: NodeId, visible: Record) {
         if wal.contains(visible, self.required_wal) {
@@ -131,6 +152,11 @@ impl Checks {
         if epoch(after) != epoch(before) && (epoch(after) < epoch(before) || !self.epochs.insert(epoch(after))) {
             self.fail(format!("epoch {} was used twice", epoch(after)));
         }
+        let members = after
+            .replication_config
+            .iter()
+            .flat_map(|config| &config.quorum_members);
+        self.counted.extend(members);
         if after.last_epoch < before.last_epoch || after.last_timeline < before.last_timeline {
             self.fail("the epoch or timeline counter decreased".into());
         }

@@ -6,7 +6,7 @@ use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::{DatabaseCommand, DatabaseState};
 
 use super::world::{Message, World, note};
-use crate::coordinator::{Action, CoordinatorView, FailoverPolicy, NodeObservation, Observation, decide};
+use crate::coordinator::{Action, CoordinatorView, FailoverPolicy, MemberRule, NodeObservation, Observation, decide};
 use crate::tracking::{NodeTracker, ObserveError};
 
 const OBSERVE_TIMEOUT_MS: u64 = 500;
@@ -94,15 +94,21 @@ impl World {
         let age = tracker.change_age_ms(clock, state.change.as_ref());
         let observed = tracker.snapshot(clock);
         let damaged = self.damaged_nodes();
+        let members = self.current_members();
+        let member_rule = match self.has_odd_voters {
+            true => MemberRule::Voters(Some(&self.raft.voters).filter(|_| !changing)),
+            false => MemberRule::DataNodes(&members),
+        };
+        let unfit = &damaged | &members.departing();
         let policy = FailoverPolicy {
-            avoided: &self.policy.avoided | &damaged,
+            avoided: &self.policy.avoided | &unfit,
             damaged,
             ..self.policy.clone()
         };
         let view = CoordinatorView {
             me: id,
             database: state,
-            voters: Some(&self.raft.voters).filter(|_| !changing),
+            member_rule,
             nodes: &observed,
             change_age_ms: age,
             policy: &policy,
@@ -148,6 +154,7 @@ impl World {
             DatabaseCommand::Choose { .. } => self.count("choice"),
             DatabaseCommand::Claim { .. } | DatabaseCommand::Switchover { .. } => self.count("claim"),
             DatabaseCommand::Commit { .. } => self.count("configuration committed"),
+            DatabaseCommand::AddMember { .. } => self.count("member added at once"),
             DatabaseCommand::Bootstrap { .. }
             | DatabaseCommand::Upgrade { .. }
             | DatabaseCommand::Identify { .. }

@@ -222,6 +222,7 @@ impl World {
         }
         let released = primary.release(wal, data.flushed);
         let epoch = node.gates.serving;
+        let replicated = primary.reported.values().max().copied();
         if let Some(last) = released.last() {
             primary.visible = *last;
         }
@@ -232,6 +233,10 @@ impl World {
                 self.wal.lsn(record)
             );
             self.checks.on_commit_released(&self.wal, id, epoch, record);
+            let needs_two_copies = !self.has_odd_voters || self.mutant == Some(Mutant::OddVoters);
+            if needs_two_copies && epoch.is_some() && replicated < Some(self.wal.lsn(record)) {
+                self.checks.on_single_copy(id, record);
+            }
         }
     }
 

@@ -30,7 +30,7 @@ impl World {
         }
         node.promise = next;
         let after = node.promise.epoch;
-        let goal = node.promise.goal(state.replication_config.as_ref(), id);
+        let goal = node.promise.goal(&state, id);
         if !(streams_after_promise && matches!(goal, Goal::Standby { upstream: None, .. })) {
             node.gates.close(&goal);
         }
@@ -43,7 +43,7 @@ impl World {
 
     fn goal(&self, node: &Node) -> (Goal, u64) {
         let state = self.raft.state(node.applied);
-        let goal = node.promise.goal(state.replication_config.as_ref(), node.id);
+        let goal = node.promise.goal(&state, node.id);
         let stale = !node.confirmed && matches!(goal, Goal::Primary { .. } | Goal::Promote { .. } | Goal::Drain { .. });
         (if stale { Goal::Wait } else { goal }, node.promise.epoch)
     }
@@ -250,7 +250,7 @@ impl World {
     fn is_still_primary(&self, id: NodeId, epoch: u64) -> bool {
         let node = self.peek(id);
         let state = self.raft.state(node.applied);
-        match node.promise.goal(state.replication_config.as_ref(), id) {
+        match node.promise.goal(&state, id) {
             Goal::Primary { epoch: now, .. } | Goal::Promote { epoch: now, .. } => now == epoch,
             _ => false,
         }
@@ -398,7 +398,9 @@ impl World {
             return self.node(id).driver_state.repair.record_failure(reason, now);
         };
         let old = self.peek(id).data.clone();
-        if matches!(reason, RepairReason::LostWrites | RepairReason::UncertainWal) {
+        let is_uncertain =
+            reason == RepairReason::ConflictingWal && self.peek(id).driver_state.repair.is_tail_uncertain;
+        if is_uncertain || matches!(reason, RepairReason::LostWrites | RepairReason::UncertainWal) {
             self.count("lost writes kept");
             self.kept_wal.extend(old.as_ref().map(|data| data.end));
         }

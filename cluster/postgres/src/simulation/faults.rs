@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::{ChangeKind, DatabaseCommand};
 
-use super::node::{ManagerState, Node};
+use super::node::ManagerState;
 use super::world::{Mutant, ScheduledFault, World, note};
 
 impl World {
@@ -254,10 +254,12 @@ impl World {
     /// Adds, removes or replaces a node, one membership step at a time as in Raft.
     fn change_members(&mut self) {
         let members = self.members();
-        if !self.has_majority(self.raft.leader) || members.len() < 3 {
+        if !self.has_majority(self.raft.leader) || (self.has_odd_voters && members.len() < 3) {
             return;
         }
-        if members.len() > 3 || self.rng.once_in(2) {
+        if !self.has_odd_voters {
+            self.change_data_nodes();
+        } else if members.len() > 3 || self.rng.once_in(2) {
             let leader = self.raft.leader;
             let Some(id) = self.rng.pick(&members).filter(|id| *id != leader) else {
                 return;
@@ -282,12 +284,14 @@ impl World {
         if self.rng.once_in(2) {
             self.schedule_fault(100, 2500, ScheduledFault::IsolatePrimary);
         }
-        self.update_voters();
+        if self.has_odd_voters {
+            self.update_voters();
+        }
     }
 
     /// Returns whether an operator may remove the node: a majority of both the current and the claimed quorum members
     /// must be left with usable data.
-    fn may_remove(&self, id: NodeId) -> bool {
+    pub(super) fn may_remove(&self, id: NodeId) -> bool {
         let state = self.raft.latest();
         let Some(config) = &state.replication_config else {
             return false;
@@ -306,15 +310,13 @@ impl World {
     }
 
     pub(super) fn join(&mut self) {
-        let id = NodeId(self.nodes.len() as u64 + 1);
-        note!(self, "operator: {id} joins");
-        let mut node = Node::new(id);
-        node.start_manager(self.now);
-        self.nodes.push(node);
+        let id = self.register();
+        let now = self.now;
+        self.node(id).start_manager(now);
     }
 
     /// Selects an odd number of members as voters, including the leader.
-    fn update_voters(&mut self) {
+    pub(super) fn update_voters(&mut self) {
         let mut voters: BTreeSet<NodeId> = self.members().into_iter().collect();
         if voters.len().is_multiple_of(2) {
             let leader = self.raft.leader;
@@ -331,6 +333,10 @@ impl World {
         self.faults_enabled = false;
         self.blocked_ports.clear();
         self.policy.is_paused = false;
+        if !self.current_members().departing().is_empty() {
+            // A primary that is being replaced needs a successor.
+            self.policy.avoided.clear();
+        }
         self.cut_links.clear();
         for id in self.members() {
             (self.node(id).disk_full, self.node(id).disk_slow) = (false, false);

@@ -16,6 +16,7 @@ mod coordinator_task;
 mod database;
 mod driver_task;
 mod faults;
+mod member_changes;
 mod mutants;
 mod node;
 mod quorum_probe;
@@ -50,7 +51,12 @@ struct Outcome {
 }
 
 fn run(seed: u64, mutant: Option<Mutant>, traced: bool) -> Outcome {
-    let mut world = World::new(seed, mutant, traced);
+    let mut world = match seed % 7 {
+        0 => World::with_odd_voters(seed, mutant, traced),
+        1 => World::with_data_nodes(seed, 2, mutant, traced),
+        2 => World::with_data_nodes(seed, 4, mutant, traced),
+        _ => World::new(seed, mutant, traced),
+    };
     // One node bootstraps the cluster, which then grows either before or during fault injection.
     while world.raft.latest().replication_config.is_none() {
         world.step();
@@ -71,6 +77,9 @@ fn run(seed: u64, mutant: Option<Mutant>, traced: bool) -> Outcome {
             world.inject_random_fault();
         }
         world.step();
+    }
+    if !world.has_odd_voters && world.checks.violation.is_none() {
+        world.require_service_from_a_majority();
     }
     world.heal_all();
     let healthy = world.run_until_healthy(RECOVERY_TIMEOUT_MS);
@@ -112,7 +121,7 @@ impl World {
         let with_data = nodes()
             .filter(|node| node.member && node.data.is_some() && !node.rewind_incomplete)
             .count();
-        with_data < config.majority() && nodes().any(|node| !node.member)
+        with_data < config.quorum().majority() && nodes().any(|node| !node.member)
     }
 
     /// Steps until the cluster is healthy or an invariant is violated. Returns `false` on timeout.
@@ -149,6 +158,9 @@ impl World {
             return false;
         };
         if self.raft.voters.contains(&config.primary) && config.quorum_members != self.raft.voters {
+            return false;
+        }
+        if !self.has_odd_voters && config.quorum_members != self.current_members().all {
             return false;
         }
         let primary = self.peek(config.primary);

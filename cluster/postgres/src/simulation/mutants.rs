@@ -32,8 +32,11 @@ pub(super) fn corrupt_observation(mutant: Option<Mutant>, observation: &mut Obse
 }
 
 /// Replaces a correct decision with the one that a buggy coordinator would make.
-pub(super) fn corrupt(mutant: Option<Mutant>, view: &CoordinatorView<'_>, actions: &mut [Action]) {
+pub(super) fn corrupt(mutant: Option<Mutant>, view: &CoordinatorView<'_>, actions: &mut Vec<Action>) {
     let Some(mutant) = mutant else { return };
+    if mutant == Mutant::WaitForOldMembers {
+        actions.retain(|action| !matches!(action, Action::Propose(DatabaseCommand::AddMember { .. })));
+    }
     let Some((config, change)) = view
         .database
         .replication_config

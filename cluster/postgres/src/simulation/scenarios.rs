@@ -5,7 +5,7 @@ use conclave_cluster_state::database::DatabaseCommand;
 
 use super::BOOTSTRAP_TIMEOUT_MS;
 use super::world::World;
-use crate::coordinator::{Action, CoordinatorView, NodeObservation, decide};
+use crate::coordinator::{Action, CoordinatorView, MemberRule, NodeObservation, decide};
 
 const SEEDS: u64 = 25;
 /// Simulated time in which a fault must have been detected and healed.
@@ -54,7 +54,7 @@ impl World {
         let actions = decide(&CoordinatorView {
             me: self.primary(),
             database: self.raft.latest(),
-            voters: Some(&self.raft.voters),
+            member_rule: MemberRule::DataNodes(&self.current_members()),
             nodes: &self.members().into_iter().map(observe).collect(),
             change_age_ms: HEALING_MS,
             policy: &self.policy,
@@ -211,7 +211,8 @@ fn damaged_nodes_are_rebuilt_from_an_intact_one() {
 #[test]
 fn a_node_can_be_replaced_while_the_primary_is_damaged() {
     for_each_cluster(|world, seed| {
-        // Of two nodes, only one is a voter and a quorum member.
+        // In version 5, only one of two nodes is a voter and a quorum member.
+        world.has_odd_voters = true;
         let damaged = world.primary();
         world.elect(damaged);
         world.raft.voters = [damaged].into();

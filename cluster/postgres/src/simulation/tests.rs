@@ -11,7 +11,10 @@ use super::world::Mutant;
 const SEEDS: u64 = 1000;
 const TRACE_TAIL: usize = 150;
 /// Events that must occur at least once across the seeds. Otherwise the runs prove nothing.
-const REQUIRED_COVERAGE: [&str; 14] = [
+const REQUIRED_COVERAGE: [&str; 17] = [
+    "bare majority",
+    "member added at once",
+    "node stepped aside",
     "early following",
     "hung disk",
     "rebuild",
@@ -142,13 +145,13 @@ macro_rules! mutants {
 mutants! {
     detects_promotion_of_least_advanced_standby: LeastAdvanced in 0..2000;
     detects_failover_with_promises_from_a_minority: MinorityPromises in 0..2000;
-    detects_use_of_unsettled_wal_positions: IgnoreSettled in 0..6000;
+    detects_use_of_unsettled_wal_positions: IgnoreSettled in 451..6000;
     detects_commit_with_too_few_acknowledgements: FewerAcks in 0..2000;
     detects_early_following_without_comparison: FollowEarlyUnchecked in 0..2000;
     detects_serving_before_probe_commit: ServeBeforeProbe in 0..2000;
-    detects_quorum_change_that_ignores_old_members: IgnoreOldMembers in 4588..12000;
-    detects_configuration_committed_before_primary_serves: CommitEarly in 247..2000;
+    detects_quorum_change_that_ignores_old_members: IgnoreOldMembers in 11364..20000;
+    detects_configuration_committed_before_primary_serves: CommitEarly in 299..2000;
     detects_probe_commit_before_quorum_is_reloaded: TrustReload in 504..6000;
-    detects_client_access_after_server_crash: OpenAfterCrash in 137..2000;
-    detects_positions_compared_without_timeline: IgnoreTimeline in 650..6000;
+    detects_client_access_after_server_crash: OpenAfterCrash in 157..2000;
+    detects_positions_compared_without_timeline: IgnoreTimeline in 702..6000;
 }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::{DatabaseCommand, Lsn};
+use conclave_cluster_state::{Members, NodeId};
 
 use super::checks::Checks;
 use super::node::{ManagerState, Node};
@@ -55,6 +55,10 @@ pub(super) enum Mutant {
     DiscardLostWrites,
     /// A late node takes all WAL beyond its stored position for unacknowledged.
     DiscardUncertainWal,
+    /// One of two nodes stops counting, as in version 5.
+    OddVoters,
+    /// A new node cannot complete a quorum without the consent of the members that are down.
+    WaitForOldMembers,
 }
 
 /// A fault that is scheduled to follow another event.
@@ -105,6 +109,10 @@ pub(super) struct World {
     pub(super) wal: Wal,
     pub(super) nodes: Vec<Node>,
     pub(super) raft: Raft,
+    /// Whether the members follow the rule of version 5.
+    pub(super) has_odd_voters: bool,
+    /// The changes among the members. [`World::current_members`] adds the members themselves.
+    pub(super) member_changes: Members,
     /// The directed links that are down.
     pub(super) cut_links: BTreeSet<(NodeId, NodeId)>,
     /// The nodes whose database port accepts no connections from other nodes.
@@ -145,7 +153,24 @@ macro_rules! note {
 pub(super) use note;
 
 impl World {
+    /// Returns a cluster of the given size in which every node with the data counts.
+    pub(super) fn with_data_nodes(seed: u64, size: u64, mutant: Option<Mutant>, traced: bool) -> Self {
+        Self {
+            nodes: (1..=size).map(|id| Node::new(NodeId(id))).collect(),
+            raft: Raft::new(NodeId(1)),
+            has_odd_voters: false,
+            ..Self::with_odd_voters(seed, mutant, traced)
+        }
+    }
+
+    /// Returns a cluster of one, three or five nodes.
     pub(super) fn new(seed: u64, mutant: Option<Mutant>, traced: bool) -> Self {
+        let size = Self::with_odd_voters(seed, mutant, traced).nodes.len();
+        Self::with_data_nodes(seed, size as u64, mutant, traced)
+    }
+
+    /// Returns a cluster of one, three or five nodes whose upgrade from version 5 has not been finalized.
+    pub(super) fn with_odd_voters(seed: u64, mutant: Option<Mutant>, traced: bool) -> Self {
         let mut rng = Rng::new(seed);
         let size = rng.pick(&[1, 3, 3, 3, 3, 5]).unwrap_or(3);
         let nodes: Vec<Node> = (1..=size).map(|id| Node::new(NodeId(id))).collect();
@@ -157,6 +182,8 @@ impl World {
             wal: Wal::new(),
             nodes,
             raft,
+            has_odd_voters: true,
+            member_changes: Members::default(),
             cut_links: BTreeSet::new(),
             blocked_ports: BTreeSet::new(),
             policy: FailoverPolicy::default(),
@@ -259,6 +286,7 @@ impl World {
             self.deliver(message);
         }
         self.run_election();
+        self.advance_member_changes();
         for index in 0..self.nodes.len() {
             let id = self.nodes[index].id;
             self.run_server(id);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use conclave_cluster_state::settings::CLUSTER_VERSION;
+use conclave_cluster_state::settings::{CLUSTER_VERSION, COPYING_FILES};
 use conclave_cluster_state::{NodeId, NodePorts};
 use conclave_consensus::{
     AdminClient, BootstrapOptions, Consensus, JoinOptions, Profile, StartOptions, bootstrap_cluster, identity_dir,
@@ -274,6 +274,7 @@ fn join_node(root: &Path, member: &Node, number: usize) -> Node {
         let admin = AdminClient::new(identity, "127.0.0.1", member.ports.peer)?;
         let token = admin.create_join_token(Duration::from_secs(60)).await?;
         let options = JoinOptions {
+            replaces: None,
             data_dir: dir.clone(),
             node_name: name(number),
             address: "127.0.0.1".into(),
@@ -281,7 +282,9 @@ fn join_node(root: &Path, member: &Node, number: usize) -> Node {
             token: token.into(),
             peer: format!("127.0.0.1:{}", member.ports.peer),
         };
-        join(&options).await
+        // These nodes have no files to copy.
+        let id = join(&options).await?.node_id;
+        admin.propose(COPYING_FILES.of(id).clear()).await
     };
     member.runtime().block_on(joining).unwrap();
     Node::start(dir, ports)

@@ -21,6 +21,11 @@ fn power_off(node: &mut Node) {
 
 /// Starts the server before its manager, which then adopts a running primary without an election.
 fn start_as_primary(node: &mut Node) {
+    start_server(node);
+    node.start_manager();
+}
+
+fn start_server(node: &Node) {
     let mut command = tokio::process::Command::new(programs_dir(&node.dir, None).unwrap().join("pg_ctl"));
     command
         .current_dir("/")
@@ -30,7 +35,6 @@ fn start_as_primary(node: &mut Node) {
     command.arg("--log").arg(node.dir.join("postgres/postgres.log"));
     Account::for_children("postgres").unwrap().apply(&mut command);
     assert!(command.as_std_mut().status().unwrap().success());
-    node.start_manager();
 }
 
 fn take_image(dir: &Path) -> PathBuf {
@@ -125,6 +129,34 @@ fn standbys_that_are_ahead_depose_a_running_primary() {
     assert_never_replaced(&two);
     assert_never_replaced(&three);
     assert_eq!(one.database.status().lost_writes, Vec::<String>::new());
+}
+
+#[test]
+fn a_late_primary_is_rewound_and_keeps_only_its_last_wal() {
+    let (_root, [mut one, mut two, mut three]) = start_cluster();
+    insert(&one, 1);
+    wait("the primary's record of its acknowledged WAL", || {
+        one.dir.join("postgres/acknowledged.json").exists()
+    });
+    for node in [&mut one, &mut two, &mut three] {
+        power_off(node);
+    }
+    // The recovery writes WAL that no standby has.
+    start_server(&one);
+    kill(one.postmaster().unwrap(), Signal::SIGQUIT).unwrap();
+    wait("the exit of PostgreSQL", || one.postmaster().is_none());
+    two.start_manager();
+    three.start_manager();
+    insert(&two, 2);
+
+    one.start_manager();
+    wait_until_healthy([&one, &two, &three]);
+    assert_eq!(rows(&one), [1, 2]);
+    assert_never_replaced(&one);
+    assert!(!one.dir.join("postgres/uncertain-writes").exists());
+    let kept = one.database.status().uncertain_wal.expect("the status names the WAL");
+    let segments = one.dir.join("postgres").join(kept).read_dir().unwrap().count();
+    assert!(segments > 0);
 }
 
 #[test]

@@ -351,3 +351,38 @@ fn node_causes_have_codes_also_from_other_releases() {
     ];
     assert_eq!((node.status, causes), (Health::Degraded, expected.to_vec()));
 }
+
+#[test]
+fn a_joining_node_adds_no_tolerance_and_its_failure_takes_none() {
+    let last_is_joining = |size: u64, status: &mut ClusterStatus, assessment: &mut Assessment| {
+        let last = NodeId(size);
+        assessment.data_nodes.holders.remove(&last);
+        assessment.data_nodes.joining.insert(last);
+        status.database.as_mut().unwrap().quorum_members.remove(&last);
+    };
+    let voting = assessed(3, |status, assessment| last_is_joining(3, status, assessment));
+    assert_eq!(
+        summary(&voting),
+        (Health::Degraded, 0, vec!["membership_change", "no_redundancy"])
+    );
+    let failed = assessed(4, |status, assessment| {
+        last_is_joining(4, status, assessment);
+        assessment.voters.as_mut().unwrap().remove(&NodeId(4));
+        stop(status, 4);
+    });
+    assert_eq!(summary(&failed), (Health::Degraded, 1, vec!["node_unreachable"]));
+}
+
+#[test]
+fn the_remedy_for_a_lost_node_follows_its_replacement() {
+    let remedy = |replacements: &[(NodeId, NodeId)]| {
+        let status = assessed(4, |status, assessment| {
+            assessment.data_nodes.replacements.extend(replacements.iter().copied());
+            stop(status, 3);
+        });
+        assert!(!status.can_spare(NodeId(2)));
+        status.nodes[2].causes[0].remedy.clone()
+    };
+    assert!(remedy(&[]).contains("--replace node3"));
+    assert!(remedy(&[(NodeId(4), NodeId(3))]).contains("node4 is replacing it"));
+}

@@ -72,7 +72,7 @@ repair_reasons! {
 impl RepairReason {
     /// Returns whether the repair uses `pg_rewind`. Every other repair copies the primary.
     pub fn is_rewind(self) -> bool {
-        self == Self::UnacknowledgedWal
+        matches!(self, Self::UnacknowledgedWal | Self::UncertainWal)
     }
 
     /// Returns whether the node has a complete data directory before the repair.

@@ -66,6 +66,9 @@ pub struct ManagedPostgres {
     /// The directories in which the node keeps writes that the cluster has lost.
     #[serde(default)]
     pub lost_writes: Vec<String>,
+    /// The directory in which the node keeps WAL that a rewind has discarded, and that may have been acknowledged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uncertain_wal: Option<String>,
     /// It is absent if the node's release cannot verify or rebuild its database.
     pub checksums: Option<ChecksumDetails>,
     #[serde(flatten)]

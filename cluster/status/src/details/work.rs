@@ -25,6 +25,13 @@ pub struct ExecutorDetails {
     pub missing_protections: BTreeMap<String, String>,
 }
 
+impl ExecutorDetails {
+    /// Returns whether the node takes no new work, and has finished all that it had.
+    pub fn is_drained_and_idle(&self) -> bool {
+        self.drained == Some(true) && self.running + self.operations + self.waiting == 0
+    }
+}
+
 /// The number and the total duration of requests since startup.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

@@ -52,6 +52,9 @@ pub enum Feature {
     UsedSecretRecords,
     /// A node would not keep the sessions that wait on its standby for a promotion.
     WarmSessions,
+
+    /// A leader would demote one of an even number of voters, and cannot decode the command that adds a quorum member.
+    DataNodes,
 }
 
 impl Feature {
@@ -77,6 +80,7 @@ impl Feature {
             | Self::TimelineSkips
             | Self::UsedSecretRecords
             | Self::WarmSessions => 5,
+            Self::DataNodes => 6,
         }
     }
 

@@ -102,6 +102,7 @@ const PLACES: &[(&str, StepKind)] = &[
     ("consensus/src/repair.rs", RaftStateDiscarded),
     ("messaging/src/broker/layout.rs", BrokerReset),
     ("postgres/src/driver/programs.rs", DatabaseReplaced),
+    ("postgres/src/driver/rewind.rs", DatabaseRewound),
     ("postgres/src/lost_writes.rs", LostWritesReleased),
 ];
 

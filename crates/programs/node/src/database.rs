@@ -140,7 +140,7 @@ impl DatabaseBackend {
 
     /// Returns the cause if the database is unhealthy, and its details.
     ///
-    /// `is_non_voter` is set if this node does not vote, like the last node in a cluster of even size. Its standby then
+    /// `is_non_voter` is set for the learner among an even number of nodes in cluster version 5. Its standby then
     /// deliberately acknowledges no commits until it is needed, and still counts as healthy.
     pub(crate) fn health(&self, is_non_voter: bool) -> (Option<Problem>, PostgresDetails) {
         match self {

@@ -19,6 +19,7 @@ pub mod doctor;
 mod elections;
 mod external_database;
 mod file_probe;
+mod joining;
 mod ldap_accounts;
 mod ldap_probe;
 mod lifecycle;

@@ -100,7 +100,9 @@ impl UpgradeDriver {
             progress::allow(progress::LONG_ROUND, finalizing).await?;
             *carried_out = version;
         }
-        if let Some(next) = state.version_to_finalize().filter(|_| leadership.is_leader) {
+        // Only an operator may change what writes need.
+        let is_automatic = leadership.is_leader && state.finalization_notice().is_none();
+        if let Some(next) = state.version_to_finalize().filter(|_| is_automatic) {
             self.finalize(next, state.can_roll_back()).await?;
         }
         Ok(())

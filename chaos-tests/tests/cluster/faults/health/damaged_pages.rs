@@ -94,10 +94,8 @@ async fn a_damaged_primary_hands_over_and_is_rebuilt() {
 async fn a_node_is_replaced_while_the_primary_is_damaged() {
     let test = cluster(0).await;
     test.conclave(1, &["cluster", "remove", "node3"]).unwrap();
-    let is_alone = |status: &Value| status["database"]["cohort"] == json!([1]);
-    test.wait_for_status(1, "a quorum of one node", is_alone).await;
-    test.stop(1).await;
-    test.cluster.start(1).await.unwrap();
+    let is_pair = |status: &Value| status["database"]["cohort"] == json!([1, 2]);
+    test.wait_for_status(1, "a quorum of two nodes", is_pair).await;
     test.assert_status_matches_writes(&[1], &[]).await;
     let path = damage_primary(&test).await;
     let error = test.database(1).run("SELECT count(*) FROM treasure").await.unwrap_err();

@@ -177,7 +177,6 @@ async fn refuse_and_record(test: &TestCluster, hosts: &Hosts) {
         ("node_admitted", 2, "a valid join token"),
         ("broker_reset", 2, "second reset"),
         ("node_removed", 1, "all files are stored on node"),
-        ("voters_changed", 2, "from node1, node2, node3 to node"),
     ] {
         let texts = wait_for_steps(test, 2, kind, count).await;
         assert!(
@@ -185,6 +184,15 @@ async fn refuse_and_record(test: &TestCluster, hosts: &Hosts) {
             "{texts:?}"
         );
     }
+    // The first two joins change the voters in one step or in two.
+    wait_for("the record of the last change of the voters", TIMEOUT, || async {
+        let texts = wait_for_steps(test, 2, "voters_changed", 2).await;
+        texts
+            .last()?
+            .contains("from node1, node2, node3 to node2, node3")
+            .then_some(())
+    })
+    .await;
 }
 
 #[test]

@@ -174,15 +174,10 @@ async fn check_rolling_restarts(test: TestCluster) {
     assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
 }
 
-/// Three of four nodes are voters and the fourth is a learner, which is healthy. A condition that a restart does not
-/// change does not block the restart.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "extended suite `full`; `fourth_node_stays_learner_until_needed` covers the membership"]
-async fn learner_is_healthy_and_does_not_block_a_restart() {
+#[ignore = "extended suite `full`; the tests of replacements cover four nodes"]
+async fn four_nodes_can_be_restarted() {
     let test = TestCluster::minimal(4).await;
-    let nodes = test.conclave(1, &["cluster", "nodes"]).unwrap();
-    let learners = nodes["nodes"].as_array().unwrap().iter();
-    assert_eq!(learners.filter(|node| node["raft"] == "learner").count(), 1, "{nodes}");
     let output = test.conclave(1, &["cluster", "restart", "--rolling", "--postgres-only"]);
     let output = output.unwrap_or_else(|error| test.fail(&error));
     assert_eq!(output["restarted"].as_array().unwrap().len(), 4, "{output}");

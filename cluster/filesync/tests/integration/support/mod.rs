@@ -277,6 +277,7 @@ impl Cluster {
         let options = first.block_on(async {
             let admin = AdminClient::new(identity, "127.0.0.1", first.peer).unwrap();
             let options = JoinOptions {
+                replaces: None,
                 data_dir: self.dir.path().join(&name),
                 node_name: name,
                 address: "127.0.0.1".into(),

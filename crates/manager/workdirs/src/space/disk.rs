@@ -15,7 +15,7 @@ const KEPT_PLACES: [(&str, &str); 7] = [
     ("", "raft."),
     ("postgres", "data."),
     ("postgres", "lost-writes-"),
-    ("postgres", "uncertain-writes"),
+    ("postgres", "uncertain-"),
     ("files", "quarantine"),
     ("files", "damaged"),
     ("operations", "quarantine"),

@@ -6,7 +6,7 @@ use conclave_cluster_state::backup::{KnownTarget, RestoreHold, RestoreOrigin, ex
 use conclave_cluster_state::database::DatabaseState;
 use conclave_cluster_state::settings::{BACKUP_TARGET, RESTORE_HOLD, RESTORE_ORIGIN};
 use conclave_config::NodeConfig;
-use conclave_consensus::{AdminClient, StoppedNode, cluster_incarnation};
+use conclave_consensus::{AdminClient, cluster_incarnation};
 use conclave_net::NodeIdentity;
 
 use crate::cluster::{NodeArgs, identity, lock_stopped_data_dir};
@@ -60,7 +60,7 @@ impl LocalCluster {
         let Ok(_dir) = lock_stopped_data_dir(config).await else {
             return Err(unavailable);
         };
-        let stopped = StoppedNode::open(&config.data_dir).await?;
+        let stopped = crate::cluster::salvage_state(config).await?;
         let state = stopped.state();
         Ok(Self {
             identity: identity(config)?,

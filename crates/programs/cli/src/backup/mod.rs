@@ -17,6 +17,8 @@ mod restore_keys;
 mod target;
 mod verify;
 
+pub(crate) use restore::open_database;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 

@@ -264,7 +264,7 @@ async fn ensure_cluster_stopped(config: &NodeConfig, stopped: &StoppedNode) -> R
     Ok(responses)
 }
 
-fn open_database(config: &NodeConfig) -> Result<StoppedDatabase> {
+pub(crate) fn open_database(config: &NodeConfig) -> Result<StoppedDatabase> {
     let account = Account::for_children(&config.accounts.postgres)?;
     Ok(StoppedDatabase::open(
         &config.data_dir,
@@ -292,7 +292,7 @@ async fn restore_with_database(command: RestoreCommand, config: NodeConfig) -> R
         }
         _ => (lock_stopped_data_dir(&config).await?, 0),
     };
-    let mut stopped = StoppedNode::open(&config.data_dir).await?;
+    let mut stopped = crate::cluster::salvage_state(&config).await?;
     let database = open_database(&config)?;
     command.check_confirmed(&config, &stopped)?;
     command.check_replacement(&config, &database)?;
@@ -352,6 +352,7 @@ async fn restore_with_database(command: RestoreCommand, config: NodeConfig) -> R
             "the replaced database is in {kept}: delete it when you no longer need it"
         ));
     }
+    lines.extend(recovered.damage_warning());
     if skipped_keys > 0 {
         lines.push(format!("warning: {}", restore_keys::describe_skipped(skipped_keys)));
     }

@@ -4,17 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use conclave_status::NodeReport;
-use conclave_status::details::ExecutorDetails;
 use serde_json::json;
 
 use super::NodeArgs;
 use super::status::fetch_status;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-fn is_finished(work: &ExecutorDetails) -> bool {
-    work.drained == Some(true) && work.running + work.operations + work.waiting == 0
-}
 
 pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> Result<()> {
     let (config, admin) = node.connect()?;
@@ -60,7 +55,7 @@ pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> 
             .await
             .map(|status| status.report(name)?.executor().cloned());
         let remaining = match work {
-            Ok(Some(work)) if is_finished(&work) => break,
+            Ok(Some(work)) if work.is_drained_and_idle() => break,
             Ok(Some(work)) => format!(
                 "{} operations and {} executions on {name}",
                 work.operations + work.waiting,
@@ -81,7 +76,11 @@ pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let text = format!("{name} is drained and can be stopped; afterwards, run `conclave cluster undrain {name}`");
+    let verdict = match fetch_status(&config).await?.can_spare(id) {
+        true => "and can be stopped",
+        false => "but the cluster cannot spare it, so writes will stop while it is down",
+    };
+    let text = format!("{name} is drained {verdict}; afterwards, run `conclave cluster undrain {name}`");
     node.print_result(
         &json!({"drained": name, "milliseconds": started.elapsed().as_millis() as u64}),
         &text,

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use conclave_auth::{hash_password, new_secret};
 use conclave_cluster_state::settings::{ADMIN_PASSWORD_HASH, CLUSTER_VERSION, EXTRA_CERTIFICATE_NAMES};
-use conclave_cluster_state::{Command, request_client_facing_ca};
+use conclave_cluster_state::{Command, NodeRecord, request_client_facing_ca};
 use conclave_config::{Host, NodeConfig, Ports};
 use conclave_consensus::{
-    BootstrapOptions, BootstrappedCluster, ConsensusError, DataLoss, JoinOptions, bootstrap_cluster_with_key,
-    identity_dir,
+    BootstrapOptions, BootstrappedCluster, ConsensusError, DataLoss, Inspection, JoinOptions,
+    bootstrap_cluster_with_key, identity_dir,
 };
 use conclave_net::NodeIdentity;
 use conclave_node::ExternalConnection;
@@ -124,13 +124,21 @@ pub(super) async fn init(node: &NodeArgs) -> Result<()> {
 }
 
 /// Obtains this node's identity from the member at `peer`.
-pub(super) async fn join_through(config: &NodeConfig, token: Credential, peer: &str) -> Result<NodeIdentity> {
+pub(super) async fn join_through(
+    config: &NodeConfig,
+    token: Credential,
+    peer: &str,
+    replaces: Option<String>,
+) -> Result<NodeIdentity> {
     ensure_no_orphaned_data(&config.data_dir)?;
     if let Some(section) = &config.external_database {
         // The check comes first, because joining uses up the token.
         ExternalConnection::open(section).await?;
     }
     prepare_data_dir(config)?;
+    if !NodeIdentity::exists(&identity_dir(&config.data_dir)) {
+        super::replacement::begin(config, replaces.as_deref())?;
+    }
     let identity = join(&JoinOptions {
         data_dir: config.data_dir.clone(),
         node_name: config.node.name.clone(),
@@ -138,29 +146,58 @@ pub(super) async fn join_through(config: &NodeConfig, token: Credential, peer: &
         ports: conclave_node::advertised_ports(config),
         token,
         peer: with_default_port(peer),
+        replaces,
     })
     .await?;
     Ok(identity)
 }
 
-pub(super) async fn join_cluster(node: &NodeArgs, token: Credential, peer: &str) -> Result<()> {
-    let identity = join_through(&node.load()?, token, peer).await?;
-    let value = json!({"cluster_id": identity.cluster_id, "node_id": identity.node_id});
-    let text = format!("joined cluster {} as node {}", identity.cluster_id, identity.node_id);
+pub(super) async fn join_cluster(
+    node: &NodeArgs,
+    token: Credential,
+    peer: &str,
+    replaces: Option<String>,
+) -> Result<()> {
+    let config = node.load()?;
+    let is_repeated = replaces.is_some() && NodeIdentity::exists(&identity_dir(&config.data_dir));
+    let identity = match is_repeated {
+        true => super::identity(&config)?,
+        false => join_through(&config, token, peer, replaces.clone()).await?,
+    };
+    let mut value = json!({"cluster_id": identity.cluster_id, "node_id": identity.node_id});
+    let mut text = format!("joined cluster {} as node {}", identity.cluster_id, identity.node_id);
+    if let Some(old) = replaces {
+        super::replacement::check_repeated(&config, &old)?;
+        let is_running = conclave_node::running_manager(&config.data_dir)?.is_some();
+        if is_running {
+            super::replacement::follow(node, &old).await?;
+            text = format!("{} has replaced {old}", config.node.name);
+        } else {
+            text += &format!("; start its manager to continue the replacement of {old}");
+        }
+        value["replaces"] = json!(old);
+        value["is_complete"] = json!(is_running);
+    }
     node.print_result(&value, &text);
     Ok(())
+}
+
+fn warn_about_redundancy(inspection: &Inspection, leaving: &NodeRecord) {
+    if let Some(warning) = inspection.data_nodes().removal_warning(leaving.id) {
+        eprintln!("warning: without {}, {warning}", leaving.name);
+    }
 }
 
 pub(super) async fn leave(node: &NodeArgs) -> Result<()> {
     let (config, admin) = node.connect()?;
     let inspection = admin.inspect().await?;
     let local = inspection.node(&config.node.name)?.clone();
+    warn_about_redundancy(&inspection, &local);
     let is_leader = inspection.leader == Some(local.id);
     if is_leader || inspection.is_primary(local.id) {
         let Some(successor) = inspection.successor(local.id) else {
             bail!(
-                "{} is the active node and no other node can take over: a two-node cluster has only one voter. \
-                 Join a third node first",
+                "{} is the active node and no other node can take over: join another node, or see `conclave status`",
                 local.name
             );
         };
@@ -188,6 +225,7 @@ pub(super) async fn remove(node: &NodeArgs, name: &str, accepts_data_loss: bool)
     }
     let inspection = admin.inspect().await?;
     let other = inspection.node(name)?;
+    warn_about_redundancy(&inspection, other);
     let data_loss = if accepts_data_loss {
         DataLoss::Accept
     } else {

@@ -8,6 +8,7 @@ mod drain;
 pub(crate) mod external_restore;
 mod lifecycle;
 mod recovery;
+mod replacement;
 mod restart;
 pub(crate) mod settings;
 pub(crate) mod setup;
@@ -33,7 +34,7 @@ use serde_json::Value;
 use crate::out::print_line;
 use stranded_agents::AgentArgs;
 
-pub(crate) use recovery::{lock_new_data_dir, lock_stopped_data_dir};
+pub(crate) use recovery::{lock_new_data_dir, lock_stopped_data_dir, salvage_state};
 pub(crate) use status::{fetch_from_status_api, fetch_status};
 
 #[derive(Subcommand)]
@@ -56,6 +57,10 @@ pub(crate) enum ClusterCommand {
         /// Address of any member, with its port if `ports.peer` is not 8300.
         #[arg(long)]
         peer: String,
+        /// Take the place of this node. One that is down is removed at once, and a running one when this node has
+        /// copied the data. Start the manager afterwards, and repeat the command to follow the progress.
+        #[arg(long, value_name = "NODE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        replace: Option<String>,
     },
     /// Remove this node from its cluster.
     ///
@@ -189,7 +194,8 @@ pub(crate) enum ClusterCommand {
     },
     /// Turn this stopped node into a single-node cluster, after a majority was permanently lost.
     ///
-    /// The command contacts the other nodes first, and fails if their responses show that a majority may still exist.
+    /// This is also how one of two nodes continues alone. The command contacts the other nodes first, and fails
+    /// if their responses show that a majority may still exist.
     Recover {
         #[command(flatten)]
         node: NodeArgs,
@@ -313,7 +319,12 @@ impl NodeArgs {
 pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
     match command {
         ClusterCommand::Init(node) => lifecycle::init(&node).await?,
-        ClusterCommand::Join { node, token, peer } => lifecycle::join_cluster(&node, token, &peer).await?,
+        ClusterCommand::Join {
+            node,
+            token,
+            peer,
+            replace,
+        } => lifecycle::join_cluster(&node, token, &peer, replace).await?,
         ClusterCommand::Leave { node, agents } => {
             stranded_agents::before_removal(&node, None, &agents).await?;
             lifecycle::leave(&node).await?;

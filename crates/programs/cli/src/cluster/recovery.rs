@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use conclave_cluster_state::settings::STATE_BACKUP_KEYS;
 use conclave_config::NodeConfig;
-use conclave_consensus::{Backup, StoppedNode, read_backup, recover_single_node, restore as restore_state};
+use conclave_consensus::{Backup, StoppedNode, read_backup, restore as restore_state};
 use conclave_node::DataDirectoryLock;
 use conclave_node::settings::ClusterSettings;
 use conclave_runtime::durable::{self, Durability};
@@ -117,15 +117,23 @@ pub(super) async fn restore(node: &NodeArgs, file: &Path, is_rehearsal: bool) ->
 pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool) -> Result<()> {
     if !is_confirmed {
         bail!(
-            "this turns the node into a single-node cluster and discards writes that only the other nodes have. Do \
-             it only if a majority of the nodes is permanently lost and will never start again. To confirm, add \
-             --i-have-lost-the-majority"
+            "this turns the node into a single-node cluster, which keeps one copy of each write, and discards writes \
+             that only the other nodes have. Do it only if a majority of the nodes, or the other one of two, is \
+             permanently lost and will never start again. To confirm, add --i-have-lost-the-majority"
         );
     }
     let config = node.load()?;
     let _dir = lock_stopped_data_dir(&config).await?;
     let peer_address = conclave_net::host_port(&config.node.address, config.ports.peer);
-    let recovered = recover_single_node(&config.data_dir, &peer_address).await?;
+    let mut stopped = salvage_state(&config).await?;
+    if stopped.is_damaged() && config.external_database.is_none() {
+        let database = crate::backup::open_database(&config)?;
+        if database.has_data() {
+            let (system_id, timeline) = database.identity().await?;
+            stopped.adopt_database(system_id, timeline);
+        }
+    }
+    let recovered = stopped.recover(&identity(&config)?, &peer_address).await?;
     let mut lines = vec![format!(
         "{} is now a single-node cluster, as of Raft log entry {}",
         config.node.name, recovered.index
@@ -136,19 +144,30 @@ pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool) -> Result<()> {
             recovered.removed_nodes.join(", ")
         ));
         lines.push(
-            "writes that only they had acknowledged are lost. If this node was behind, a backup target may have them: \
-             check `conclave backup list`, and run `conclave backup restore` before the first start"
+            "writes that only they had acknowledged are lost; one of two nodes has all of them. If this node was \
+             behind, a backup target may have them: check `conclave backup list`, and run `conclave backup restore` \
+             before the first start"
                 .to_owned(),
         );
     }
+    lines.extend(recovered.damage_warning());
     lines.push(format!(
         "start this node with `conclave manager --config {}`",
         node.config.display()
     ));
     let text = lines.join("\n");
-    let value = json!({"node_id": recovered.node, "given_up": recovered.removed_nodes, "index": recovered.index});
+    let value = json!({
+        "node_id": recovered.node, "given_up": recovered.removed_nodes, "index": recovered.index,
+        "damage": recovered.damage,
+    });
     node.print_result(&value, &text);
     Ok(())
+}
+
+/// Reads the state of this stopped node, without the damaged entries of its Raft log.
+pub(crate) async fn salvage_state(config: &NodeConfig) -> Result<StoppedNode> {
+    let ports = conclave_node::advertised_ports(config);
+    Ok(StoppedNode::salvage(&config.data_dir, &config.node.address, ports).await?)
 }
 
 /// Prepares and locks the data directory of a node that has no cluster yet.

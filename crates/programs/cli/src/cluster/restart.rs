@@ -28,6 +28,9 @@ pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool, workflow_timeo
     let mut interrupts = Interrupts::listen()?;
     let started = Instant::now();
     let status = fetch_status(&config).await?;
+    if status.nodes.len() > 1 && status.failure_tolerance == 0 {
+        eprintln!("warning: the cluster cannot spare a node, so writes will pause during each restart");
+    }
     let options = RestartOptions {
         postgres_only,
         workflow_timeout_seconds: workflow_timeout,

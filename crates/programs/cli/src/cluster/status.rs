@@ -124,6 +124,14 @@ fn newest_backup(backup: &BackupDetails) -> Option<String> {
     ))
 }
 
+fn kept_wal(report: &NodeReport) -> Option<String> {
+    let directory = report.managed_postgres()?.uncertain_wal.as_ref()?;
+    Some(format!(
+        "{} keeps the WAL that it discarded after a late return in postgres/{directory}",
+        report.name
+    ))
+}
+
 fn format_node(status: &ClusterStatus, node: &NodeStatus) -> String {
     let cell = |read: fn(&NodeReport) -> Option<String>| node.report.as_ref().and_then(read).unwrap_or("?".into());
     let lag = status
@@ -179,6 +187,7 @@ fn format_status(status: &ClusterStatus) -> String {
     lines.extend(status.virtual_ip.as_ref().map(VirtualIpStatus::describe));
     lines.extend(status.upgrade.as_ref().map(UpgradeStatus::describe));
     lines.extend(status.reports().flat_map(newer_versions));
+    lines.extend(status.reports().filter_map(kept_wal));
     lines.push(format!(
         "nodes that can fail without stopping writes: {}",
         status.failure_tolerance

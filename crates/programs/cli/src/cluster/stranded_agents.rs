@@ -142,7 +142,9 @@ pub(super) async fn before_ca_switch(config: &NodeConfig, generation: &str, opti
 pub(super) async fn before_removal(node: &NodeArgs, name: Option<&str>, options: &AgentArgs) -> Result<()> {
     let (config, admin) = node.connect()?;
     let name = name.unwrap_or(&config.node.name);
-    let inspection = admin.inspect().await?;
+    let inspection = admin.inspect().await.context(
+        "a removal needs a majority of the nodes; if that is permanently lost, see `conclave cluster recover --help`",
+    )?;
     let mut retired = BTreeSet::new();
     let mut remaining = BTreeSet::new();
     for member in &inspection.nodes {

@@ -64,6 +64,9 @@ async fn finalize(node: &NodeArgs) -> Result<UpgradeStatus> {
         "these nodes are down or not upgraded: {}; nothing has changed",
         remaining.join(", ")
     );
+    if let Some(notice) = &before.notice {
+        eprintln!("warning: from now on, {notice}");
+    }
     admin.propose(UPGRADE_HELD.clear()).await?;
     // An upgrade may skip versions.
     let reports = status.nodes.iter().filter_map(|node| node.report.as_ref());

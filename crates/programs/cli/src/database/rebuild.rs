@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use conclave_cluster_state::NodeId;
 use conclave_cluster_state::settings::DATABASE_REBUILD;
 use conclave_status::details::ChecksumDetails;
 use conclave_status::{ClusterStatus, Component, NodeStatus};
@@ -30,6 +31,9 @@ pub(super) async fn run(node: &NodeArgs, name: &str) -> Result<()> {
         !is_primary || admin.inspect().await?.successor(id).is_some(),
         "cannot rebuild {name}: it is the primary, and no other node may take over"
     );
+    if pauses_writes(&status, id) {
+        eprintln!("warning: writes need both nodes, so they wait until {name} has copied the database");
+    }
     let earlier_failure = checksums(&status, name).and_then(|checksums| checksums.rebuild_failure.clone());
     let request = Uuid::new_v4().to_string();
     admin.propose(DATABASE_REBUILD.of(id).put(&request)).await?;
@@ -90,7 +94,13 @@ fn checksums<'a>(status: &'a ClusterStatus, name: &str) -> Option<&'a ChecksumDe
     status.report(name)?.managed_postgres()?.checksums.as_ref()
 }
 
-/// Returns the node if it can be rebuilt without stopping writes.
+/// Returns whether a node is one of two, so that writes must wait for its rebuild.
+fn pauses_writes(status: &ClusterStatus, node: NodeId) -> bool {
+    let members = status.database.as_ref().map(|config| &config.quorum_members);
+    members.is_some_and(|members| members.len() == 2 && members.contains(&node))
+}
+
+/// Returns the node if it can be rebuilt without stopping writes, or if it is one of two.
 fn check<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a NodeStatus> {
     let node = status.node(name).context("no node has that name")?;
     ensure!(node.report.is_some(), "it is not responding: start it first");
@@ -112,7 +122,7 @@ fn check<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a NodeStatus> {
     };
     let working: Vec<&NodeStatus> = others.into_iter().filter(works).collect();
     ensure!(
-        working.len() >= config.majority(),
+        working.len() >= config.quorum().majority() || (pauses_writes(status, node.id) && !working.is_empty()),
         "too few other nodes could acknowledge commits in the meantime: repair or add nodes until there are three"
     );
     let is_intact = |other: &&NodeStatus| checksums(status, &other.name).is_none_or(|checksums| !checksums.damaged);
@@ -165,7 +175,7 @@ mod tests {
         assert_eq!(error(3, "node1", false, |_| ()), "");
         assert_eq!(error(2, "node2", false, |_| ()), "");
         assert!(error(1, "node1", false, |_| ()).starts_with("too few other nodes"));
-        assert!(error(2, "node1", false, |_| ()).starts_with("too few other nodes"));
+        assert!(error(2, "node2", false, |status| example::stop(status, 1)).starts_with("too few other nodes"));
         assert!(error(3, "node2", false, |status| example::stop(status, 3)).starts_with("too few other nodes"));
         assert!(error(3, "node2", true, |_| ()).starts_with("no other node is intact"));
         let damage_primary = |status: &mut ClusterStatus| {

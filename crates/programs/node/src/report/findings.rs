@@ -94,7 +94,14 @@ impl HealthReporter {
     }
 
     pub(super) fn executor(&self) -> Finding<ExecutorDetails> {
-        let cause = self.executor.is_drained().then(|| {
+        // A replaced node is drained too, and has its own cause.
+        let is_replaced = self
+            .consensus
+            .state()
+            .borrow()
+            .data_nodes()
+            .is_replaced(self.consensus.me());
+        let cause = (self.executor.is_drained() && !is_replaced).then(|| {
             let name = &self.identity.name;
             format!("the node is drained and takes no new work: run `conclave cluster undrain {name}` to end this")
         });
@@ -168,7 +175,8 @@ impl HealthReporter {
 
     pub(super) fn postgres(&self) -> Finding<PostgresDetails> {
         let voters = self.consensus.voters();
-        let is_non_voter = voters.is_some_and(|voters| !voters.contains(&self.consensus.me()));
+        let has_odd_voters = self.consensus.state().borrow().data_nodes().has_odd_voters;
+        let is_non_voter = has_odd_voters && voters.is_some_and(|voters| !voters.contains(&self.consensus.me()));
         let (problem, details) = self.database.health(is_non_voter);
         Finding::new(conclave_postgres::PROBE_TASK, problem, details)
     }

@@ -24,6 +24,7 @@ use tokio::sync::watch;
 
 use crate::application::Application;
 use crate::database::DatabaseBackend;
+use crate::joining::Joining;
 use crate::listeners::Listeners;
 use crate::preflight::Preflight;
 use crate::settings::LiveSettings;
@@ -115,6 +116,14 @@ pub(crate) async fn start_node(
         .settings
         .start_sync(preflight.file, &control_plane.consensus, status, &task_groups.services);
     let (storage, backups) = Storage::start(&startup, &control_plane, listeners.files)?;
+    let joining = Joining {
+        consensus: control_plane.consensus.clone(),
+        files: storage.files.clone(),
+        status: control_plane.status_api.collector(),
+        store: storage.store.clone(),
+        has_external_database: config.external_database.is_some(),
+    };
+    joining.start(&task_groups.services);
     let archive_flush = backups.shutdown_flush();
     let application = application::start(&startup, &control_plane, &storage).await?;
     let components = Components {

@@ -9,7 +9,10 @@ use crate::comparison::incompatibilities;
 
 /// The changes that the comparison rejects, although neither release has to read the other's form. Each needs a comment
 /// that says why. Recording a release empties the list.
-const REVIEWED_CHANGES: &[&str] = &[];
+const REVIEWED_CHANGES: &[&str] = &[
+    // It needs `Feature::DataNodes`.
+    "cluster-state::DatabaseCommand.AddMember",
+];
 
 #[test]
 fn serialized_forms_are_compatible_with_the_previous_release() -> Result<()> {

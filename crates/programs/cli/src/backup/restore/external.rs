@@ -231,7 +231,7 @@ pub(super) async fn run(
         "this node does not belong to cluster {cluster_id}, which owns the external database: restore on a new node, \
          and do not run `conclave cluster init` there"
     );
-    let mut stopped = StoppedNode::open(&config.data_dir).await?;
+    let mut stopped = crate::cluster::salvage_state(config).await?;
     command.check_confirmed(config, &stopped)?;
     let other_owner = owner.filter(|owner| *owner != cluster_incarnation(stopped.state()));
     let cluster_settings = settings::for_restored_node(node, &mut stopped)?;

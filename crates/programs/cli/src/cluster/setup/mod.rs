@@ -42,6 +42,10 @@ pub(crate) struct SetupCommand {
     /// The join token. Prefer the environment variable, which other accounts cannot see.
     #[arg(long, env = "CONCLAVE_JOIN_TOKEN", hide_env_values = true, requires = "join")]
     token: Option<Credential>,
+    /// Take the place of this node. One that is down is removed at once, and a running one when this machine has
+    /// copied the data. The command waits until the replacement is complete.
+    #[arg(long, value_name = "NODE", requires = "join", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    replace: Option<String>,
     /// An unused address in the nodes' subnet, which the cluster keeps on a ready node.
     #[arg(long, value_name = "ADDRESS", conflicts_with = "join")]
     virtual_ip: Option<IpAddr>,
@@ -105,6 +109,10 @@ impl Setup {
             self.record("enabled and started the service".into());
         }
         let config = self.command.node.load()?;
+        if let Some(old) = &self.command.replace {
+            super::replacement::follow(&self.command.node, old).await?;
+            self.report(&format!("{} has replaced {old}", config.node.name));
+        }
         wait::until_ready(&config).await?;
         if !self.changes.is_empty() {
             wait::until_settled(&config).await?;
@@ -154,6 +162,9 @@ impl Setup {
     /// Checks that an existing node is the one that the options describe. The token may be used or expired.
     fn check_member(&self, config: &NodeConfig, identity: &NodeIdentity) -> Result<()> {
         conclave_node::check_known_address(config, identity)?;
+        if let Some(old) = &self.command.replace {
+            super::replacement::check_repeated(config, old)?;
+        }
         self.check_token_ca(config, identity)
     }
 
@@ -185,7 +196,7 @@ impl Setup {
         self.check_machine(config).await?;
         let node = format!("{} at {}", config.node.name, config.node.address);
         if let Some((peer, token)) = self.command.join.as_ref().zip(self.command.token.clone()) {
-            let identity = lifecycle::join_through(config, token, peer).await?;
+            let identity = lifecycle::join_through(config, token, peer, self.command.replace.clone()).await?;
             self.record(format!("joined cluster {} as {node}", identity.cluster_id));
             return self.check_token_ca(config, &identity);
         }

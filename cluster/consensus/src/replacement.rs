@@ -1,0 +1,74 @@
+//! Makes room for a node that joins to replace another one.
+//!
+//! A running node keeps counting until its replacement has copied the data. A node that is down is removed at once: it
+//! adds no redundancy, and its name, its address and its vote are then free for the new node.
+
+use std::time::Duration;
+
+use conclave_cluster_state::{ClusterState, NodeId, NodeRecord};
+use conclave_runtime::FailureTimeout;
+use conclave_types::Feature;
+use tonic::Status;
+
+use crate::Consensus;
+
+/// How long the request waits for the failover from a node that has just failed.
+const FAILOVER_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(20);
+/// How long it waits until the other nodes can spare that node.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Returns the node that a join request wants to replace.
+pub(crate) fn find<'a>(state: &'a ClusterState, name: &str) -> Result<&'a NodeRecord, Status> {
+    if !state.supports(Feature::DataNodes) {
+        return Err(Status::failed_precondition(
+            "--replace needs cluster version 6: finalize the upgrade, or remove the node and join without --replace",
+        ));
+    }
+    let Some(old) = state.nodes().values().find(|node| node.name == name) else {
+        let names: Vec<&str> = state.nodes().values().map(|node| node.name.as_str()).collect();
+        return Err(Status::not_found(format!(
+            "--replace: no node is named {name:?}; the nodes are {}. If it has been removed, join without --replace",
+            names.join(", ")
+        )));
+    };
+    let data_nodes = state.data_nodes();
+    let successor = data_nodes.replacement_of(old.id);
+    if let Some(other) = successor.and_then(|id| state.nodes().get(&id)) {
+        return Err(Status::already_exists(format!(
+            "--replace: {other} is already replacing {name}: wait for it, or run `conclave cluster remove {other}`",
+            other = other.name
+        )));
+    }
+    if old.alive && !data_nodes.holders.contains(&old.id) {
+        return Err(Status::failed_precondition(format!(
+            "--replace: {name} is still joining or leaving: wait for it, or run `conclave cluster remove {name}`"
+        )));
+    }
+    Ok(old)
+}
+
+/// Removes a node that is down, once another one is the primary.
+pub(crate) async fn remove_dead(consensus: &Consensus, old: &NodeRecord) -> Result<(), Status> {
+    let mut states = consensus.state();
+    let state = states.borrow().clone();
+    if is_primary(&state, old.id) && crate::is_failover_paused(&state) {
+        return Err(Status::failed_precondition(format!(
+            "--replace: {} is the primary, and failover is paused: run `conclave cluster failover resume` first",
+            old.name
+        )));
+    }
+    let failover = states.wait_for(|state| !is_primary(state, old.id));
+    if tokio::time::timeout(FAILOVER_TIMEOUT.get(), failover).await.is_err() {
+        return Err(Status::failed_precondition(format!(
+            "--replace: {} is down, but no other node has become the primary: see `conclave status`",
+            old.name
+        )));
+    }
+    let removed = Box::pin(consensus.remove_node(old, REMOVAL_TIMEOUT)).await;
+    removed.map_err(|error| Status::failed_precondition(format!("--replace: {error}")))
+}
+
+fn is_primary(state: &ClusterState, node: NodeId) -> bool {
+    let config = state.database().replication_config.as_ref();
+    config.is_some_and(|config| config.primary == node)
+}

@@ -1,0 +1,108 @@
+//! Describes the joins, replacements and removals that are in progress. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use conclave_cluster_state::{DataNodes, NodeId};
+
+use crate::{Cause, CauseCode, ClusterStatus, Health};
+
+/// Adds a cause to each responsive node that does not count yet, or no longer does.
+pub(crate) fn mark_changing_nodes(
+    status: &mut ClusterStatus,
+    data_nodes: &DataNodes,
+    voters: Option<&BTreeSet<NodeId>>,
+) {
+    if data_nodes.has_odd_voters {
+        return;
+    }
+    let steps: Vec<Option<String>> = status
+        .nodes
+        .iter()
+        .map(|node| current_step(status, data_nodes, voters, node.id))
+        .collect();
+    for (node, step) in status.nodes.iter_mut().zip(steps) {
+        if let Some(why) = step.filter(|_| node.report.is_some()) {
+            node.causes
+                .push(Cause::new(CauseCode::MembershipChange, &node.name, why, None));
+            node.status = Health::Degraded;
+        }
+    }
+}
+
+impl ClusterStatus {
+    /// Returns whether writes would continue without a running node.
+    pub fn can_spare(&self, node: NodeId) -> bool {
+        let voters = self.own_report().and_then(|report| report.raft()?.voters.as_ref());
+        self.failure_tolerance > 0 || voters.is_some_and(|voters| !voters.contains(&node.0))
+    }
+}
+
+fn current_step(
+    status: &ClusterStatus,
+    data_nodes: &DataNodes,
+    voters: Option<&BTreeSet<NodeId>>,
+    node: NodeId,
+) -> Option<String> {
+    let name = |id: NodeId| Some(status.nodes.iter().find(|node| node.id == id)?.name.as_str());
+    if data_nodes.leaving == Some(node) {
+        let command = format!("conclave cluster remove {}", name(node)?);
+        return Some(format!(
+            "it is being removed; if that was interrupted, run `{command}` on another node"
+        ));
+    }
+    if let Some(new) = data_nodes.replacement_of(node) {
+        let new_name = name(new)?;
+        return Some(match data_nodes.holders.contains(&new) {
+            false => format!("it counts until its replacement, {new_name}, has copied the data"),
+            true if data_nodes.holders.contains(&node) && status.failover_paused => {
+                format!("it cannot hand over to {new_name} until you run `conclave cluster failover resume`")
+            }
+            true if data_nodes.holders.contains(&node) => format!("it is handing over to {new_name}"),
+            true => format!(
+                "{new_name} has taken its place, and removes it when its operations have finished and all agents know \
+                 another node"
+            ),
+        });
+    }
+    if data_nodes.joining.contains(&node) {
+        return Some("it is copying the files and the database, and does not count yet".to_owned());
+    }
+    let lacks_vote = voters.is_some_and(|voters| !voters.contains(&node));
+    lacks_vote.then(|| "it has copied the data, and is about to get its vote".to_owned())
+}
+
+/// Puts the command that replaces a node, with its name, into the remedy for each node that is down.
+pub(crate) fn name_replacement_command(status: &mut ClusterStatus, data_nodes: &DataNodes) {
+    let Some(member) = status.nodes.iter().find(|node| node.report.is_some()) else {
+        return;
+    };
+    let address = member.address.clone();
+    let running = status.nodes.iter().filter(|node| node.report.is_some());
+    let running: BTreeMap<NodeId, String> = running.map(|node| (node.id, node.name.clone())).collect();
+    let has_spare_node = data_nodes.quorum().spare(data_nodes.holders.len()) > 0;
+    let helper = data_nodes.joining.iter().find_map(|id| running.get(id));
+    for node in &mut status.nodes {
+        let name = &node.name;
+        let successor = data_nodes.replacement_of(node.id).and_then(|id| running.get(&id));
+        let remedy = if let Some(successor) = successor {
+            format!("wait: {successor} is replacing it, and removes it when it has copied the data")
+        } else if data_nodes.has_odd_voters || !data_nodes.holders.contains(&node.id) {
+            format!("run `conclave cluster remove {name}`")
+        } else if let Some(helper) = helper.filter(|_| !has_spare_node && !status.minority) {
+            format!("wait until {helper} has copied the data, and then run `conclave cluster remove {name}`")
+        } else if !has_spare_node {
+            "stop the other node's manager, and run `conclave cluster recover` there to continue alone".to_owned()
+        } else {
+            format!("create a join token, and run `conclave setup --join {address} --replace {name}` on a new machine")
+        };
+        for cause in &mut node.causes {
+            // A node whose heartbeats arrive is not lost, and has another remedy.
+            if cause.remedy == CauseCode::NodeUnreachable.remedy() {
+                cause.remedy = format!(
+                    "Check that its manager is running, and that TCP port 8300 is open. If the node is permanently \
+                     lost, {remedy}."
+                );
+            }
+        }
+    }
+}
