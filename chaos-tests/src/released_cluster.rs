@@ -33,6 +33,32 @@ impl TestCluster {
         let started = LocalCluster::up(&spec, &Quiet).await;
         Self::adopt_and_wait(started, dir, Vec::new(), addresses).await
     }
+
+    /// Starts minimal nodes in a new cluster that has an earlier cluster version, and whose upgrade is held.
+    ///
+    /// # Panics
+    /// If the nodes do not start.
+    pub async fn held_at_version(nodes: u8, version: u32) -> Self {
+        let addresses = AddressLock::wait().await;
+        conclave_net::install_crypto_provider();
+        let dir = accessible_tempdir();
+        let spec = ClusterSpec {
+            nodes,
+            dir: dir.path().join("cluster"),
+            program: program(),
+            config: crate::database_only(),
+        };
+        let created = LocalCluster::init(&spec, conclave_localcluster::FIRST_ADDRESS, &[], &Quiet).await;
+        let data_dir = created.expect("failed to create the cluster").node(1).data_dir;
+        let file = data_dir.join("identity/founding.json");
+        let text = std::fs::read(&file).expect("failed to read the first command");
+        let mut command: serde_json::Value = serde_json::from_slice(&text).expect("the first command is JSON");
+        command["Found"]["settings"]["version.cluster"] = version.into();
+        command["Found"]["settings"]["version.held"] = true.into();
+        std::fs::write(&file, command.to_string()).expect("failed to write the first command");
+        let started = LocalCluster::up(&spec, &Quiet).await;
+        Self::adopt_and_wait(started, dir, Vec::new(), addresses).await
+    }
 }
 
 /// Unpacks the archive with `tar`, which restores owners by name. The files belong to the servers' system users, whose

@@ -10,6 +10,7 @@ mod load;
 mod metric_history;
 mod operators;
 pub(crate) mod removed_node;
+mod replacement;
 mod restart_workflows;
 mod rolling_restart;
 pub(crate) mod self_healing;
