@@ -303,6 +303,8 @@ async fn nothing_is_deleted_while_nodes_disagree_about_retention() {
         &backups.section(json!({"encrypt": false, "schedule": "* * * * *", "keep": 1})),
     );
     run(&test, 1, &["config", "reload"]);
+    // Only this node has the schedule, and it has handed over for its restart.
+    run(&test, 1, &["cluster", "set-active", "node1"]);
     test.wait_for_cause(1, "settings_differ").await;
     wait_for_metrics_retention(&test, "0s").await;
     super::wait_for_condition("a scheduled backup", || {

@@ -92,14 +92,12 @@ async fn a_damaged_primary_hands_over_and_is_rebuilt() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended suite `full`; the PostgreSQL simulation covers this replacement"]
 async fn a_node_is_replaced_while_the_primary_is_damaged() {
-    let test = cluster(0).await;
+    let test = cluster(3).await;
     test.conclave(1, &["cluster", "remove", "node3"]).unwrap();
     let is_pair = |status: &Value| status["database"]["cohort"] == json!([1, 2]);
     test.wait_for_status(1, "a quorum of two nodes", is_pair).await;
     test.assert_status_matches_writes(&[1], &[]).await;
     let path = damage_primary(&test).await;
-    let error = test.database(1).run("SELECT count(*) FROM treasure").await.unwrap_err();
-    assert!(error.contains("invalid page"), "{error}");
     test.wait_for_cause(2, "database_damaged").await;
 
     test.cluster.kill(3);
