@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use crate::guard::Guard;
 use crate::log_store::LogStore;
 use crate::peers::{Peer, Peers};
+use crate::role_changes::RoleChanges;
 use crate::state_machine::Raft;
 use crate::types::{LogId, Vote};
 
@@ -92,9 +93,8 @@ impl LeaderWatch {
     }
 
     pub(crate) async fn run(self, shutdown: Shutdown) {
-        let mut server_metrics = self.raft.server_metrics();
+        let mut role = RoleChanges::new(&self.raft);
         while !shutdown.is_requested() {
-            server_metrics.borrow_and_update();
             self.unreachable.set(None);
             let watching = async {
                 let Some(view) = self.view() else {
@@ -107,7 +107,7 @@ impl LeaderWatch {
             tokio::select! {
                 biased;
                 () = shutdown.requested() => return,
-                changed = server_metrics.changed() => if changed.is_err() { return },
+                changed = role.changed() => if changed.is_err() { return },
                 () = watching => {}
                 () = self.replace_failing_leader() => {}
             }

@@ -13,8 +13,9 @@ use tokio::sync::watch;
 use crate::handle::Leadership;
 use crate::leader_contact::LastLeaderContact;
 use crate::member::MAX_TASK_AGE;
+use crate::role_changes::RoleChanges;
 use crate::state_machine::Raft;
-use crate::types::{Group, ServerMetrics};
+use crate::types::Group;
 
 /// A node that has had no contact with its leader (or, as the leader, with a majority) for this long reports that it
 /// has no quorum.
@@ -25,7 +26,7 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Starts the job. It fails while this node has no quorum, and it restarts the manager when Raft stops.
 pub(crate) fn start(raft: Raft, leader_contact: LastLeaderContact, publish: watch::Sender<Leadership>, tasks: &Tasks) {
     let publisher = LeadershipPublisher {
-        server_metrics: raft.server_metrics(),
+        role: RoleChanges::new(&raft),
         metrics: raft.metrics(),
         raft,
         leader_contact,
@@ -41,7 +42,7 @@ struct LeadershipPublisher {
     raft: Raft,
     leader_contact: LastLeaderContact,
     publish: watch::Sender<Leadership>,
-    server_metrics: ServerMetrics,
+    role: RoleChanges,
     metrics: WatchReceiverOf<Group, RaftMetrics<Group>>,
     is_stable: bool,
     has_raft_stopped: bool,
@@ -75,11 +76,11 @@ impl Work for LeadershipPublisher {
     }
 
     async fn wake(&mut self) {
-        // The full metrics change with every entry, but the server metrics do not. Only an unstable view, such as
+        // The full metrics change with every entry, but the role does not. Only an unstable view, such as
         // that of a leader that is not ready yet, needs the full metrics.
         tokio::select! {
             biased;
-            changed = self.server_metrics.changed() => self.has_raft_stopped = changed.is_err(),
+            changed = self.role.changed() => self.has_raft_stopped = changed.is_err(),
             Ok(()) = self.metrics.changed(), if !self.is_stable => {}
         }
     }

@@ -49,6 +49,7 @@ mod recovery;
 mod removal;
 mod repair;
 mod replacement;
+mod role_changes;
 mod rpc;
 mod server;
 #[cfg(test)]

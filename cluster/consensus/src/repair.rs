@@ -13,8 +13,8 @@ use conclave_cluster_state::NodeId;
 use conclave_cluster_state::settings::LAST_REPAIR;
 use conclave_net::NodeIdentity;
 use conclave_runtime::{Shutdown, clock};
-use openraft::async_runtime::WatchReceiver;
 
+use crate::role_changes::RoleChanges;
 use crate::{AdminClient, Consensus, ConsensusError, IrreversibleStep, StepKind};
 
 /// File with a copy of the members' addresses, stored outside the Raft directory, which may be corrupt. It is only used
@@ -26,11 +26,11 @@ type Members = BTreeMap<u64, (String, u16)>;
 
 /// Keeps [`MEMBERS_FILE`] up to date.
 pub(crate) async fn maintain_members_file(consensus: Consensus, data_dir: PathBuf, shutdown: Shutdown) {
-    let mut server_metrics = consensus.raft.server_metrics();
+    let mut role = RoleChanges::new(&consensus.raft);
     let mut stored = Members::new();
     loop {
         let members: Members = {
-            let metrics = server_metrics.borrow_and_update();
+            let metrics = role.current();
             let nodes = metrics.membership_config.nodes().filter_map(|(id, node)| {
                 let (host, port) = conclave_net::split_host_port(&node.addr)?;
                 Some((*id, (host.to_owned(), port)))
@@ -43,7 +43,7 @@ pub(crate) async fn maintain_members_file(consensus: Consensus, data_dir: PathBu
                 Err(error) => tracing::warn!(%error, "failed to update {MEMBERS_FILE}"),
             }
         }
-        if !matches!(shutdown.run_until(server_metrics.changed()).await, Some(Ok(()))) {
+        if !matches!(shutdown.run_until(role.changed()).await, Some(Ok(()))) {
             return;
         }
     }

@@ -24,6 +24,6 @@ pub(crate) type Vote = openraft::type_config::alias::VoteOf<Group>;
 pub(crate) type Entry = openraft::type_config::alias::EntryOf<Group>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Group>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Group>;
-/// Watch channel of the metrics that change with a node's role or leader, but not with every entry.
+/// Watch channel of the metrics that change with a node's role or leader, and on a follower with each heartbeat.
 pub(crate) type ServerMetrics =
     openraft::type_config::alias::WatchReceiverOf<Group, openraft::metrics::RaftServerMetrics<Group>>;

@@ -5,7 +5,8 @@ use std::time::Duration;
 use conclave_cluster_state::Command;
 
 use super::scenario::{propose, run_scenario};
-use super::world::World;
+use super::world::{World, require};
+use crate::role_changes::RoleChanges;
 
 const SEEDS: u64 = 20;
 /// Simulated time in which a fault must have been detected and healed.
@@ -135,4 +136,19 @@ fn disks_that_are_slow_everywhere_cause_no_election() {
             assert_eq!(leader(world), before, "seed {seed}, writes of {delay_ms} ms");
         });
     }
+}
+
+#[test]
+fn only_a_new_leader_and_no_heartbeat_restarts_a_followers_watch() {
+    super::mutants::check(&[], async |world| {
+        let (first, _) = leader(world);
+        let (follower, _) = world.target(first % 3 + 1).expect("the follower runs");
+        let mut role = RoleChanges::new(&follower.raft);
+        let limit = Duration::from_secs(5);
+        let while_idle = tokio::time::timeout(limit, role.changed()).await;
+        require(while_idle.is_err(), "heartbeats are no change");
+        super::node::crash(world, first);
+        let after_crash = tokio::time::timeout(limit, role.changed()).await;
+        require(matches!(after_crash, Ok(Ok(()))), "an election is a change");
+    });
 }
