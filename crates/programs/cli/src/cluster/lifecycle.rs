@@ -11,7 +11,7 @@ use conclave_cluster_state::settings::{ADMIN_PASSWORD_HASH, CLUSTER_VERSION, EXT
 use conclave_cluster_state::{Command, NodeRecord, request_client_facing_ca};
 use conclave_config::{Host, NodeConfig, Ports};
 use conclave_consensus::{
-    BootstrapOptions, BootstrappedCluster, ConsensusError, DataLoss, Inspection, JoinOptions,
+    AdminClient, BootstrapOptions, BootstrappedCluster, ConsensusError, DataLoss, Inspection, JoinOptions,
     bootstrap_cluster_with_key, identity_dir,
 };
 use conclave_net::NodeIdentity;
@@ -205,6 +205,16 @@ pub(super) async fn leave(node: &NodeArgs) -> Result<()> {
         admin.make_active(&successor).await?;
     }
     super::virtual_ip::wait_until_moved_from(&config, &local.name).await?;
+    // This node's manager stops when it learns of the removal, which may be before it has passed on the response.
+    let current = admin.inspect().await?;
+    let other_leader = current.leader.filter(|id| *id != local.id);
+    let admin = match current.nodes.iter().find(|node| Some(node.id) == other_leader) {
+        Some(leader) => {
+            let identity = super::identity(&config)?;
+            AdminClient::for_member(identity, leader.id, &leader.address, leader.ports.peer)?
+        }
+        None => admin,
+    };
     let warning = admin.remove(&local, DataLoss::Refuse).await?.warning(usize::MAX);
     let mut text = format!(
         "{} has left the cluster and is stopping; wipe {} before it joins a cluster again",
