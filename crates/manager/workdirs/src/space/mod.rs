@@ -18,6 +18,7 @@ use conclave_filesync::{FileSyncError, SpaceAction, SpaceBudget, SpaceReport, ru
 use conclave_runtime::{Tasks, clock};
 use conclave_status::details::SpaceUse;
 
+use crate::cache::LocalCopy;
 use crate::storage::Storage;
 use crate::{Result, Workdirs};
 use cached_usage::CachedUsage;
@@ -25,7 +26,7 @@ use disk::Disk;
 use measurement::Measurement;
 use policy::MIN_RELEASE_BYTES;
 
-/// A copy that was used more recently probably belongs to a running execution. It stays until a write needs the space.
+/// A copy that was used more recently probably belongs to a running execution. It stays in a mild shortage.
 const MIN_IDLE_TIME: Duration = Duration::from_secs(60);
 /// Contents that several versions share are released with the last of them, so one pass may not free them.
 const MAX_HISTORY_PASSES: usize = 4;
@@ -49,6 +50,12 @@ struct Goal {
     free_bytes: u64,
     keeps_recent_copies: bool,
     keeps_history: bool,
+}
+
+impl Goal {
+    fn keeps(self, copy: &LocalCopy) -> bool {
+        self.keeps_recent_copies && copy.last_used > Some(SystemTime::from(clock::now()) - MIN_IDLE_TIME)
+    }
 }
 
 impl Workdirs {
@@ -142,7 +149,7 @@ impl Budget {
         let reachable = disk.free + measurement.freeable_bytes();
         let goal = Goal {
             free_bytes: policy::goal(policy::target_free_bytes(disk.total), needed, reachable),
-            keeps_recent_copies: needed == 0,
+            keeps_recent_copies: policy::is_mild_shortage(disk.free, disk.total, needed),
             keeps_history: false,
         };
         if disk.free < goal.free_bytes {
@@ -158,7 +165,9 @@ impl Budget {
         let mut errors = Vec::new();
         self.release_unused(measurement, &mut errors)?;
         // If unused contents cannot be deleted, releasing history would free nothing either.
-        let may_release_history = errors.is_empty() && !goal.keeps_history;
+        // A copy can be fetched again, so history stays for as long as an idle copy does.
+        let keeps_a_copy = measurement.idle_copies.iter().any(|copy| goal.keeps(copy));
+        let may_release_history = errors.is_empty() && !goal.keeps_history && !keeps_a_copy;
         let copy_bytes = self.evict_copies(measurement, goal, &mut errors);
         // Evicted copies are deleted in the background, so the disk may not show their space yet.
         let expected_free = measurement.disk.free + copy_bytes;
@@ -203,11 +212,9 @@ impl Budget {
         if measurement.database_error.is_some() {
             return 0;
         }
-        let recently = SystemTime::from(clock::now()) - MIN_IDLE_TIME;
         let mut evicted = 0;
         for copy in &measurement.idle_copies {
-            let is_kept = goal.keeps_recent_copies && copy.last_used > Some(recently);
-            if is_kept || measurement.disk.free + evicted >= goal.free_bytes {
+            if goal.keeps(copy) || measurement.disk.free + evicted >= goal.free_bytes {
                 break;
             }
             match self.storage.wait(self.workdirs.evict_copy(&copy.key)) {

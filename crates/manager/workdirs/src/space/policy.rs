@@ -9,6 +9,12 @@ pub(super) fn target_free_bytes(disk_bytes: u64) -> u64 {
     (disk_bytes / 20).clamp(576 << 20, 2 << 30)
 }
 
+/// Returns whether a shortage leaves time to keep the local copies that are about to be used again. It does not once a
+/// write was rejected, or the disk is approaching the point at which the node gives up its roles.
+pub(super) fn is_mild_shortage(free: u64, disk_bytes: u64, needed: u64) -> bool {
+    needed == 0 && free >= target_free_bytes(disk_bytes) / 4 * 3
+}
+
 /// Returns the free space to reach. A rejected write counts only if it could then succeed, so that an oversized upload
 /// costs no history. It gets a margin, because it may be one step of a longer write.
 pub(super) fn goal(target: u64, needed: u64, reachable: u64) -> u64 {
@@ -46,6 +52,13 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn recent_copies_stay_only_while_the_disk_is_far_from_full() {
+        let is_mild = |free| is_mild_shortage(free * MIB, 1000 * MIB, 0);
+        assert_eq!([500, 400, 0].map(is_mild), [true, false, false]);
+        assert!(!is_mild_shortage(500 * MIB, 1000 * MIB, 1));
+    }
 
     #[test]
     fn the_largest_histories_shrink_first_and_small_ones_stay() {
