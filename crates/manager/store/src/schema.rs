@@ -11,6 +11,7 @@ use conclave_types::Feature;
 use refinery::{Migration, Runner, Target};
 use tokio::time::Instant;
 use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
 
 use crate::authority::Bookkeeping;
 use crate::concurrent_index::ConcurrentIndex;
@@ -28,6 +29,11 @@ const FINAL_MIGRATIONS: &[(u32, &str)] = &[];
 /// must not be used for any other lock.
 const MIGRATION_LOCK: i64 = 0x434f_4e43_4c41_5645;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Every query of a table queues behind a statement that waits for that table's exclusive lock, so the wait is short.
+const TABLE_LOCK_TIMEOUT: &str = "lock_timeout = '200ms'";
+/// The time for which the other nodes work undisturbed after a migration has failed to get its lock.
+const TABLE_LOCK_PAUSE: Duration = Duration::from_secs(3);
+const TABLE_IN_USE: &str = "a migration is waiting for a table that a long transaction uses";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The SQL condition that the upgrade which introduced a feature has been finalized.
@@ -97,12 +103,21 @@ impl Store {
     /// Runs the migrations of a release that its predecessor can live with.
     ///
     /// # Errors
-    /// [`StoreError::Unavailable`] while there is no primary; [`StoreError::Illegal`] if a newer version has been
-    /// finalized.
+    /// [`StoreError::Unavailable`] while there is no primary; [`StoreError::InUse`] if a transaction keeps a table
+    /// locked; [`StoreError::Illegal`] if a newer version has been finalized.
     pub async fn migrate_to(&self, release: &SchemaRelease) -> Result<(), StoreError> {
+        pause_if_locked(self.try_migrate_to(release).await).await
+    }
+
+    async fn try_migrate_to(&self, release: &SchemaRelease) -> Result<(), StoreError> {
         // The connection leaves the pool and is closed afterwards, which releases the lock even after a cancellation.
         let mut client = Object::take(self.pooled_client().await?);
-        lock_migrations(&client).await?;
+        let setting = format!("SET {TABLE_LOCK_TIMEOUT}");
+        client.batch_execute(&setting).await.map_err(StoreError::from_read)?;
+        // A node that has nothing to change does not wait for another node's migration.
+        if has_changes(&client, release).await? {
+            lock_migrations(&client).await?;
+        }
         run_migrations(&mut client, release).await?;
         update_views(&client, release).await
     }
@@ -112,6 +127,10 @@ impl Store {
     /// # Errors
     /// Fails if the database cannot be written. Nothing has changed then.
     pub async fn schema_finalize(&self, release: &SchemaRelease, version: u32) -> Result<(), StoreError> {
+        pause_if_locked(self.try_finalize(release, version).await).await
+    }
+
+    async fn try_finalize(&self, release: &SchemaRelease, version: u32) -> Result<(), StoreError> {
         let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;
         transaction
@@ -126,13 +145,39 @@ impl Store {
         }
         for (needed, sql) in &release.final_migrations {
             if finalized < *needed && *needed <= version {
-                transaction.batch_execute(sql).await.map_err(StoreError::from_read)?;
+                let statements = format!("SET LOCAL {TABLE_LOCK_TIMEOUT}; {sql}");
+                transaction.batch_execute(&statements).await.map_err(schema_error)?;
             }
         }
         let sql = "UPDATE upgrades.state SET finalized = $1";
         transaction.write(sql, &[&version.cast_signed()]).await?;
         transaction.commit().await
     }
+}
+
+/// Converts the error of a statement that changes the schema.
+fn schema_error(error: tokio_postgres::Error) -> StoreError {
+    if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) {
+        return StoreError::InUse(TABLE_IN_USE.into());
+    }
+    StoreError::from_read(error)
+}
+
+/// Delays the error of a change that has not got its lock, because the callers retry at once.
+async fn pause_if_locked(result: Result<(), StoreError>) -> Result<(), StoreError> {
+    if matches!(result, Err(StoreError::InUse(_))) {
+        tokio::time::sleep(TABLE_LOCK_PAUSE).await;
+    }
+    result
+}
+
+/// Returns whether the database lacks one of the release's migrations or views.
+async fn has_changes(client: &Client, release: &SchemaRelease) -> Result<bool, StoreError> {
+    let views = views_version(client).await.map_err(StoreError::from_read)?;
+    if views == 0 || schema_version(client).await? < release.last_migration() {
+        return Ok(true);
+    }
+    Ok(views <= release.version && !crate::views::changes(client).await?.is_empty())
 }
 
 /// Polls for the lock. A statement that waited for it would deadlock with the holder's concurrent index build, which
@@ -183,29 +228,40 @@ async fn run_until(client: &mut Client, release: &SchemaRelease, target: Target)
 
 /// Returns 0 for a database that is empty, or that release 3 or earlier has last migrated.
 pub(crate) async fn finalized_version(client: &Client) -> Result<u32, tokio_postgres::Error> {
+    upgrade_state(client, "SELECT finalized FROM upgrades.state").await
+}
+
+/// Returns the newest version that has defined the views, or 0 like [`finalized_version`].
+async fn views_version(client: &Client) -> Result<u32, tokio_postgres::Error> {
+    upgrade_state(client, "SELECT views FROM upgrades.state").await
+}
+
+async fn upgrade_state(client: &Client, sql: &str) -> Result<u32, tokio_postgres::Error> {
     let exists = client
         .query_one("SELECT to_regclass('upgrades.state') IS NOT NULL", &[])
         .await?;
     if !exists.get::<_, bool>(0) {
         return Ok(0);
     }
-    let row = client.query_one("SELECT finalized FROM upgrades.state", &[]).await?;
+    let row = client.query_one(sql, &[]).await?;
     Ok(row.get::<_, i32>(0).cast_unsigned())
 }
 
 /// Updates the views, unless a newer build has. Its definitions have everything that this one reads.
 async fn update_views(client: &Client, release: &SchemaRelease) -> Result<(), StoreError> {
-    let version = release.version.cast_signed();
     let raise = "UPDATE upgrades.state SET views = $1 WHERE views < $1";
-    client
-        .execute(raise, &[&version])
-        .await
-        .map_err(StoreError::from_write)?;
-    let newest = client.query_one("SELECT views FROM upgrades.state", &[]).await;
-    if newest.map_err(StoreError::from_read)?.get::<_, i32>(0) > version {
+    let raised = client.execute(raise, &[&release.version.cast_signed()]).await;
+    raised.map_err(StoreError::from_write)?;
+    let changes = crate::views::changes(client).await?;
+    // This is read last. A newer build raises the version before it changes a view.
+    if views_version(client).await.map_err(StoreError::from_read)? > release.version {
         return Ok(());
     }
-    crate::views::update(client).await
+    for statements in changes {
+        // Repeating them is harmless, so a lost connection is not a write error.
+        client.batch_execute(&statements).await.map_err(schema_error)?;
+    }
+    Ok(())
 }
 
 /// Adds PostgreSQL's own message, which the library's error omits. A migration can deadlock with the queries of running
@@ -214,9 +270,10 @@ fn migration_error(error: &refinery::Error) -> StoreError {
     let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |cause| cause.source());
     let database_error = causes.find_map(|cause| cause.downcast_ref::<tokio_postgres::error::DbError>());
     match database_error {
-        Some(cause) if *cause.code() == tokio_postgres::error::SqlState::T_R_DEADLOCK_DETECTED => {
+        Some(cause) if *cause.code() == SqlState::T_R_DEADLOCK_DETECTED => {
             StoreError::Unavailable(format!("{error}: {}", cause.message()))
         }
+        Some(cause) if *cause.code() == SqlState::LOCK_NOT_AVAILABLE => StoreError::InUse(TABLE_IN_USE.into()),
         Some(cause) => StoreError::Internal(format!("{error}: {}", cause.message())),
         None => StoreError::Internal(format!("migration: {error}")),
     }

@@ -25,21 +25,19 @@ pub(crate) const VIEWS: &[(&str, &str)] = &definitions! {
     api_users_with_data api_webhooks
 };
 
-/// Replaces the views whose definition has changed. A view's comment is the text that created it.
-pub(crate) async fn update(client: &tokio_postgres::Client) -> Result<(), StoreError> {
-    let sql = "SELECT format('COMMENT ON VIEW %I IS %L', $1::text, $2::text)
-        WHERE obj_description(to_regclass($1), 'pg_class') IS DISTINCT FROM $2";
-    let select_changed = client.prepare(sql).await.map_err(StoreError::from_read)?;
-    for (name, definition) in VIEWS {
-        let changed = client.query_opt(&select_changed, &[name, definition]).await;
-        if let Some(row) = changed.map_err(StoreError::from_read)? {
-            // Both statements run in one transaction. Repeating it is harmless, so a lost connection is not a write
-            // error.
-            let statements = format!("{definition}{}", row.get::<_, &str>(0));
-            client.batch_execute(&statements).await.map_err(StoreError::from_read)?;
-        }
-    }
-    Ok(())
+/// Returns the statements that replace each view whose definition has changed. A view's comment is the text that created
+/// it.
+pub(crate) async fn changes(client: &tokio_postgres::Client) -> Result<Vec<String>, StoreError> {
+    let sql = "SELECT definition || format('COMMENT ON VIEW %I IS %L', name, definition)
+        FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS views(name, definition, place)
+        WHERE obj_description(to_regclass(name), 'pg_class') IS DISTINCT FROM definition ORDER BY place";
+    let (names, definitions): (Vec<&str>, Vec<&str>) = VIEWS.iter().copied().unzip();
+    let rows = client.query(sql, &[&names, &definitions]).await;
+    Ok(rows
+        .map_err(StoreError::from_read)?
+        .iter()
+        .map(|row| row.get(0))
+        .collect())
 }
 
 #[cfg(test)]

@@ -96,7 +96,7 @@ async fn a_concurrent_index_build_allows_writes_and_other_starting_nodes() {
     };
     tokio::try_join!(store.migrate_to(&release), store.migrate_to(&release), write).unwrap();
     let later = client.query_one("SELECT timeout FROM health.later", &[]).await.unwrap();
-    assert_eq!(later.get::<_, &str>(0), "30s");
+    assert_eq!(later.get::<_, &str>(0), "200ms");
 
     let index = valid_index(&client).await.unwrap();
     store.migrate_to(&release).await.unwrap();
@@ -137,4 +137,25 @@ async fn an_interrupted_index_build_is_repeated() {
     client.batch_execute(forget).await.unwrap();
     store.migrate_to(&release).await.unwrap();
     assert!(valid_index(&client).await.is_some());
+}
+
+#[tokio::test]
+async fn a_migration_that_waits_for_a_reader_delays_no_other_node() {
+    let server = TestDatabase::create().await;
+    let store = server.store().await;
+    let added = "ALTER TABLE sites ADD COLUMN region text";
+    let next = SchemaRelease::current().successor(added, "").unwrap();
+    let reader = connect(&server).await;
+    reader.batch_execute("BEGIN; SELECT FROM sites").await.unwrap();
+    let error = store.migrate_to(&next).await.unwrap_err();
+    assert!(matches!(error, conclave_store::StoreError::InUse(_)), "{error}");
+
+    // A node of the previous release starts while another one holds the lock of the migrations.
+    reader
+        .batch_execute("SELECT pg_advisory_xact_lock(x'434f4e434c415645'::bigint)")
+        .await
+        .unwrap();
+    store.migrate().await.unwrap();
+    reader.batch_execute("COMMIT").await.unwrap();
+    store.migrate_to(&next).await.unwrap();
 }
