@@ -91,15 +91,24 @@ impl Archive {
         let (backup_status, backups) = watch::channel(BackupStatus::default());
         let (wal_status, wal) = watch::channel(WalArchiveDetails::default());
         let is_stopping = watch::Sender::new(false);
-        let files = StateArchiver::start(options, target.clone(), backups.clone(), is_stopping.subscribe(), tasks);
+        let files = StateArchiver::start(
+            options,
+            target.clone(),
+            backups.clone(),
+            wal.clone(),
+            is_stopping.subscribe(),
+            tasks,
+        );
         let state = files.status();
-        wal_archiver::start(options, target.clone(), files, wal_status, tasks);
+        let (found_timeline, abandoned_timeline) = watch::channel(None);
+        wal_archiver::start(options, target.clone(), files, wal_status, found_timeline, tasks);
         let monitor = Monitor {
             options: options.clone(),
             target: target.clone(),
             wal: wal.clone(),
             state: state.clone(),
             markers: crate::segment_closer::start(options, backups.clone(), tasks),
+            abandoned_timeline,
             status: backup_status,
         };
         monitor.start(tasks);
@@ -112,7 +121,14 @@ impl Archive {
         };
         Self {
             shutdown_flush,
-            backup_error: scheduler::start(options, target.clone(), backups.clone(), state.clone(), tasks),
+            backup_error: scheduler::start(
+                options,
+                target.clone(),
+                backups.clone(),
+                wal.clone(),
+                state.clone(),
+                tasks,
+            ),
             target,
             _chunks: chunks,
             wal,
@@ -146,7 +162,7 @@ impl Archive {
             ..ArchiveDetails::default()
         };
         details.wal.gaps.extend(backups.gap);
-        details.backup.error.clone_from(&self.backup_error.borrow());
+        details.backup.error = details.backup.error.or_else(|| self.backup_error.borrow().clone());
         details
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{BackupError, BackupRepository};
+use crate::{BackupError, BackupRepository, unfinished_owner};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claim {
@@ -19,13 +19,21 @@ pub(crate) struct Claim {
     /// The ID of the hold that an operator has ended with this claim. The owner's node may have been stopped then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) released_hold: Option<String>,
+    /// Whether an operator has made this claim. It then also covers the virtual IP, the agents and the webhooks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_explicit: bool,
     /// The first timelines of new owners whose earlier WAL is not in the archive. No older backup leads to them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) detached_timelines: BTreeSet<u32>,
 }
 
-fn name(system_id: &str) -> String {
+pub(crate) fn object_name(system_id: &str) -> String {
     format!("{system_id}/owner.json")
+}
+
+/// Returns the cluster ID in an owner name, which an original shares with its copies.
+pub(crate) fn cluster_id(owner: &str) -> &str {
+    owner.split(['/', ' ']).next().unwrap_or(owner)
 }
 
 fn encode(claim: &Claim) -> Result<Bytes, BackupError> {
@@ -48,7 +56,7 @@ impl BackupRepository {
     }
 
     pub(crate) async fn read_claim(&self, system_id: &str) -> Result<Option<Claim>, BackupError> {
-        let name = name(system_id);
+        let name = object_name(system_id);
         let Some(text) = self.get(&name).await? else {
             return Ok(None);
         };
@@ -66,6 +74,7 @@ impl BackupRepository {
 
     fn compare_owner(&self, current: Option<String>, owner: &str) -> Result<(), BackupError> {
         match current {
+            Some(current) if current == unfinished_owner(owner) => Err(BackupError::UnfinishedClaim),
             Some(current) if current != owner => Err(BackupError::Claimed {
                 place: self.location().to_owned(),
                 owner: current,
@@ -89,8 +98,20 @@ impl BackupRepository {
             ..Claim::default()
         };
         // If two clusters claim concurrently, only one conditional write succeeds.
-        self.put_if_absent(&name(system_id), encode(&claim)?).await?;
+        self.put_if_absent(&object_name(system_id), encode(&claim)?).await?;
         self.check_owner(system_id, owner).await
+    }
+
+    /// Like [`Self::claim`], but a restored copy gets no unclaimed part of the repository either. A second database there
+    /// would make the original's restore ambiguous.
+    ///
+    /// # Errors
+    /// The same as [`Self::claim`].
+    pub async fn claim_unless_copy(&self, system_id: &str, owner: &str, is_copy: bool) -> Result<(), BackupError> {
+        if is_copy && self.read_claim(system_id).await?.is_none() {
+            self.compare_owner(Some(cluster_id(owner).to_owned()), owner)?;
+        }
+        self.claim(system_id, owner).await
     }
 
     /// Makes `owner` the owner unconditionally. The previous owner loses write access from its next segment on. The new
@@ -107,6 +128,7 @@ impl BackupRepository {
         let claim = Claim {
             owner: owner.to_owned(),
             released_hold: released_hold.map(str::to_owned),
+            is_explicit: true,
             detached_timelines: self.detached_timelines(system_id).await?,
         };
         self.write_claim(system_id, &claim).await
@@ -118,13 +140,13 @@ impl BackupRepository {
 
     /// Replaces the claim. Only the owner may prune, so this must also work in a full repository.
     pub(crate) async fn write_claim(&self, system_id: &str, claim: &Claim) -> Result<(), BackupError> {
-        let Err(error) = self.put_overwrite(&name(system_id), encode(claim)?).await else {
+        let Err(error) = self.put_overwrite(&object_name(system_id), encode(claim)?).await else {
             return Ok(());
         };
         tracing::debug!(%error, "failed to write the claim; retrying with the space of obsolete reservations");
         for id in self.base_backups(system_id).await?.inventory.backups.keys() {
             self.remove(&format!("{system_id}/base/{id}/begun.json")).await?;
         }
-        self.put_overwrite(&name(system_id), encode(claim)?).await
+        self.put_overwrite(&object_name(system_id), encode(claim)?).await
     }
 }

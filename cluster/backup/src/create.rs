@@ -5,21 +5,21 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use conclave_cluster_state::database::Lsn;
+use conclave_postgres::{Launcher, run_program};
 use conclave_runtime::clock;
 use conclave_types::Credential;
 
 use crate::manifest::{Manifest, PostgresManifest, version_for};
-use crate::programs::{Programs, control_value, run};
 use crate::wal::SegmentSize;
 use crate::{BackupError, BackupRepository, ScratchDirectory, pack};
 
-const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-const CONTROLDATA_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for which a program may make no progress.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Options for creating a base backup.
 #[derive(Debug, Clone)]
 pub struct CreateOptions {
-    pub programs: Programs,
+    pub programs: Launcher,
     /// Host of the primary.
     pub host: String,
     /// Port of the primary.
@@ -65,11 +65,9 @@ async fn copy_and_upload(
     copy(options, spool.path(), &data).await?;
     verify(&options.programs, spool.path(), &data).await?;
     let (timeline, start_lsn, end_lsn) = wal_range(&data)?;
-    let mut controldata = options.programs.command("pg_controldata", spool.path());
-    controldata.arg(&data);
-    let control = run("pg_controldata", controldata, CONTROLDATA_TIMEOUT).await?;
-    let system_id = control_value(&control, "Database system identifier").unwrap_or_default();
-    let segment_size = parse_segment_size(&control)?;
+    let control = options.programs.control_data(&data).await?;
+    let system_id = control.system_id.as_str();
+    let segment_size = SegmentSize::try_from(control.segment_bytes).map_err(BackupError::other)?;
     let version_file = data.join("PG_VERSION");
     let version = std::fs::read_to_string(&version_file).map_err(BackupError::file("read", &version_file))?;
     repository.claim(system_id, &options.owner).await?;
@@ -126,7 +124,7 @@ async fn copy(options: &CreateOptions, dir: &Path, data: &Path) -> Result<(), Ba
             // The copy is only uploaded. Syncing it would stall the commits on the same disk.
             "--no-sync",
         ]);
-    run("pg_basebackup", command, COPY_TIMEOUT).await?;
+    run_program("pg_basebackup", command, STALL_TIMEOUT).await?;
     reject_external_tablespaces(data)
 }
 
@@ -148,10 +146,11 @@ fn reject_external_tablespaces(data: &Path) -> Result<(), BackupError> {
 }
 
 /// Runs `pg_verifybackup`, which checks every file, every checksum and the required WAL against PostgreSQL's manifest.
-pub(crate) async fn verify(programs: &Programs, dir: &Path, data: &Path) -> Result<(), BackupError> {
+pub(crate) async fn verify(programs: &Launcher, dir: &Path, data: &Path) -> Result<(), BackupError> {
     let mut command = programs.command("pg_verifybackup", dir);
     command.arg("--quiet").arg(data);
-    run("pg_verifybackup", command, COPY_TIMEOUT).await.map(drop)
+    run_program("pg_verifybackup", command, STALL_TIMEOUT).await?;
+    Ok(())
 }
 
 fn wal_range(data: &Path) -> Result<(u32, Lsn, Lsn), BackupError> {
@@ -168,12 +167,6 @@ fn wal_range(data: &Path) -> Result<(u32, Lsn, Lsn), BackupError> {
         (Some(first), Some(last)) => Ok((last.timeline, lsn(&first.start)?, lsn(&last.end)?)),
         _ => Err(malformed("it does not name a WAL position".into())),
     }
-}
-
-fn parse_segment_size(control: &str) -> Result<SegmentSize, BackupError> {
-    let bytes: Option<u64> = control_value(control, "Bytes per WAL segment").and_then(|text| text.parse().ok());
-    let bytes = bytes.ok_or_else(|| BackupError::other("pg_controldata did not report the WAL segment size"))?;
-    SegmentSize::try_from(bytes).map_err(BackupError::other)
 }
 
 /// Reserves the ID of a backup. If two backups start in the same second, the later one gets a numeric suffix.

@@ -39,6 +39,9 @@ pub enum BackupError {
         /// The owning cluster and its incarnation.
         owner: String,
     },
+    /// This cluster owns the repository as soon as it has moved above the timelines in it.
+    #[error("the backup target has history that this cluster lacks, so the database is moving to a higher timeline")]
+    UnfinishedClaim,
     /// The `backup.target` setting is invalid, or does not lead to the cluster's target.
     #[error("backup.target {target:?}: {reason}")]
     Target {
@@ -55,12 +58,8 @@ pub enum BackupError {
         source: std::io::Error,
     },
     /// One of PostgreSQL's programs failed.
-    #[error("{program} failed: {output}")]
-    Program {
-        program: &'static str,
-        /// The end of the program's output.
-        output: String,
-    },
+    #[error(transparent)]
+    Program(#[from] conclave_postgres::DatabaseError),
     /// A query failed.
     #[error("{what}: {reason}")]
     Query {
@@ -128,6 +127,11 @@ pub enum BackupError {
 }
 
 impl BackupError {
+    /// Returns whether the repository works, but this cluster may not write to it yet.
+    pub(crate) fn awaits_claim(&self) -> bool {
+        matches!(self, Self::Claimed { .. } | Self::UnfinishedClaim)
+    }
+
     pub(crate) fn other(error: impl std::fmt::Display) -> Self {
         Self::Other(error.to_string())
     }

@@ -37,6 +37,17 @@ impl BackupRepository {
         self.put_overwrite(&object_name(system_id, timeline), text.into()).await
     }
 
+    pub(crate) async fn remove_idle_periods_before(&self, system_id: &str, timeline: u32) -> Result<(), BackupError> {
+        let first_kept = object_name(system_id, timeline);
+        for object in self.list(&format!("{system_id}/idle")).await? {
+            let name = format!("{system_id}/idle/{}", object.name);
+            if name < first_kept {
+                self.remove(&name).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns a timeline's last idle period. A damaged record counts as missing, so that it blocks no other restore.
     pub(crate) async fn idle_period(&self, system_id: &str, timeline: u32) -> Result<Option<IdlePeriod>, BackupError> {
         let text = self.get_if_intact(&object_name(system_id, timeline)).await?;

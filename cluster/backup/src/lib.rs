@@ -8,24 +8,26 @@
 //!
 //! With an external database, the leader archives only the cluster state, and [`FileBackup`] replaces the base backup.
 //!
-//! See docs/operations/backup.md for usage, and decisions 20, 65 and 72 for the design.
+//! See docs/operations/backup.md for usage, and decisions 20, 65, 72 and 83 for the design.
 
 mod archive;
 mod archive_slot;
 mod archived_database;
 mod claim;
 mod create;
+mod divergence;
 mod encryption;
 mod error;
 mod file_backup;
 mod idle_period;
 mod manifest;
 mod monitor;
+mod opening;
 mod pack;
 mod passphrase;
 pub mod plan;
-mod programs;
 mod recovery_point;
+mod renewal;
 mod repository;
 mod restore;
 mod retention;
@@ -52,7 +54,6 @@ pub use create::{CreateOptions, create};
 pub use error::BackupError;
 pub use file_backup::FileBackup;
 pub use manifest::{BackupPart, Manifest, UnusableReason, Verified};
-pub use programs::Programs;
 pub use repository::{BackupRepository, RepositoryContents};
 pub use restore::{
     ProgressFn, RecoveredServer, RestoreOptions, RestoreProgress, RestoreSource, RestoredDatabase, check_space, clear,

@@ -16,11 +16,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::idle_period::IdlePeriod;
+use crate::opening::LocalWal;
 use crate::recovery_point::Coverage;
+use crate::repository::history_object;
 use crate::schedule::{is_in_future, max_backup_age};
 use crate::segment_closer::{MAX_MARKER_INTERVAL, Markers};
 use crate::state::StateStatus;
 use crate::target_check::CheckedTarget;
+use crate::wal::History;
 use crate::{ArchiveOptions, BackupError, BackupRepository, Manifest, RepositoryContents, UnusableReason};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,7 +43,7 @@ pub(crate) struct BackupStatus {
     pub(crate) oldest: Option<Manifest>,
     /// The first segments that are missing after the newest backup.
     pub(crate) gap: Option<String>,
-    /// Whether the latest listing has found that gap, and archiving works.
+    /// Whether archiving works, and the latest listing has found that gap or abandoned writes after the newest backup.
     pub(crate) needs_backup: bool,
 }
 
@@ -56,6 +59,8 @@ pub(crate) struct Monitor {
     pub(crate) wal: watch::Receiver<WalArchiveDetails>,
     pub(crate) state: watch::Receiver<StateStatus>,
     pub(crate) markers: Arc<Mutex<Markers>>,
+    /// The highest timeline with archived writes that this cluster lacks.
+    pub(crate) abandoned_timeline: watch::Receiver<Option<u32>>,
     pub(crate) status: watch::Sender<BackupStatus>,
 }
 
@@ -156,9 +161,16 @@ impl Monitor {
         term: &mut Term,
     ) -> Result<(), BackupError> {
         let mut contents = repository.base_backups(system_id).await?;
-        let mut status = self.describe(&contents);
+        let mut status = self.describe(repository, &contents).await;
+        let highest = contents.inventory.last_timeline();
+        if wal.active && highest > wal.timeline {
+            status.details.error = Some(format!(
+                "another cluster with the same identity has created a backup on timeline {highest}, which a restore \
+                 would prefer. Stop that cluster, and run `conclave backup claim`"
+            ));
+        }
         // This cluster has no recovery point in another cluster's target.
-        if !wal.active || wal.trouble.is_some() {
+        if !wal.active || wal.trouble.is_some() || status.details.error.is_some() {
             self.status.send_modify(|old| {
                 *old = BackupStatus {
                     gap: old.gap.take(),
@@ -167,8 +179,7 @@ impl Monitor {
             });
             return Ok(());
         }
-        let detached = repository.detached_timelines(system_id).await?;
-        let history = repository.history(system_id, wal.timeline, &detached).await?;
+        let history = self.history(repository, system_id, wal.timeline).await?;
         let mut backups = contents.inventory.oldest_first();
         backups.retain(|backup| history.contains(backup.timeline, backup.end_lsn));
         let newest = backups.pop().cloned();
@@ -186,7 +197,9 @@ impl Monitor {
             state_exact_since: state.exact_since,
         };
         status.gap = coverage.gap();
-        status.needs_backup = status.gap.is_some();
+        let abandoned = *self.abandoned_timeline.borrow();
+        let is_outdated = newest.as_ref().is_some_and(|backup| Some(backup.timeline) <= abandoned);
+        status.needs_backup = status.gap.is_some() || is_outdated;
         self.status.send_replace(status);
 
         let recorded = self.options.consensus.state().borrow().backup_progress();
@@ -203,6 +216,34 @@ impl Monitor {
             self.options.consensus.propose(BACKUP_PROGRESS.put(&current)).await?;
         }
         Ok(())
+    }
+
+    /// Returns the primary's history, and puts its file back if the target has lost it.
+    async fn history(
+        &self,
+        repository: &BackupRepository,
+        system_id: &str,
+        timeline: u32,
+    ) -> Result<History, BackupError> {
+        let database = self.options.database.managed();
+        let wal = LocalWal::of(
+            database
+                .ok_or_else(|| BackupError::other("the database is external"))?
+                .local(),
+        );
+        if let Some(text) = wal.history_text(timeline)?
+            && repository.intact_history_text(system_id, timeline).await?.is_none()
+        {
+            repository.claim(system_id, &(self.options.owner)()).await?;
+            repository
+                .put_overwrite(&history_object(system_id, timeline), text)
+                .await?;
+            tracing::warn!(
+                timeline,
+                "a history file in the backup target was missing or unreadable, and has been put back"
+            );
+        }
+        wal.history(repository, system_id, timeline).await
     }
 
     /// Stores the latest idle period, once the WAL is archived up to its start.
@@ -259,8 +300,9 @@ impl Monitor {
         max_lag.as_secs().cast_signed()
     }
 
-    fn describe(&self, contents: &RepositoryContents) -> BackupStatus {
+    async fn describe(&self, repository: &BackupRepository, contents: &RepositoryContents) -> BackupStatus {
         let backups = contents.inventory.oldest_first();
+        let unreadable = unreadable_backups(repository, contents).await;
         let newest = backups.last();
         let now = clock::now();
         let from_future = backups.iter().filter(|backup| is_in_future(backup.began_at, now));
@@ -273,6 +315,7 @@ impl Monitor {
             max_age_seconds: newest.map(|backup| max_backup_age(backup, self.options.schedule.as_ref()).as_secs()),
             next_at: newest.and_then(next_at),
             from_future: from_future.map(|backup| backup.id.clone()).collect(),
+            unreadable,
             ..BackupDetails::default()
         };
         // The files that a newer version's backup needs are not known.
@@ -285,4 +328,20 @@ impl Monitor {
             needs_backup: false,
         }
     }
+}
+
+async fn unreadable_backups(repository: &BackupRepository, contents: &RepositoryContents) -> Vec<String> {
+    let damaged = contents
+        .unusable
+        .iter()
+        .filter(|(_, reason)| matches!(reason, UnusableReason::Damaged(_)));
+    let mut ids: Vec<String> = damaged.map(|(id, _)| id.clone()).collect();
+    // A lifecycle rule reaches the oldest backups first.
+    for backup in contents.inventory.backups.values() {
+        if !repository.is_backup_cold(backup).await {
+            break;
+        }
+        ids.push(backup.id.clone());
+    }
+    ids
 }

@@ -268,7 +268,9 @@ impl Inventory {
         let Some(needed) = kept.iter().map(|backup| backup.first_segment().number).min() else {
             return (old, Vec::new());
         };
-        let segments = self.segments.iter().filter(|segment| segment.number < needed);
+        let first_timeline = kept.iter().map(|backup| backup.timeline).min().unwrap_or(0);
+        let is_expired = |segment: &&Segment| segment.number < needed || segment.timeline < first_timeline;
+        let segments = self.segments.iter().filter(is_expired);
         (old, segments.copied().collect())
     }
 }

@@ -17,8 +17,8 @@
 //! ```
 //!
 //! Objects other than `target.json`, `owner.json`, `verified.json` and those in `keys` and `idle` are immutable. They
-//! are written with a conditional put, so the object store itself rejects an overwrite. Only a damaged chunk is
-//! replaced. In an encrypted target, every object except `target.json` is encrypted.
+//! are written with a conditional put, so the object store itself rejects an overwrite. Only a damaged or old object is
+//! replaced, with the same content. In an encrypted target, every object except `target.json` is encrypted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -69,6 +69,20 @@ pub struct RepositoryContents {
     pub archive_bytes: u64,
     /// Time at which the most recent segment was stored.
     pub archived_at: Option<jiff::Timestamp>,
+    /// The timelines that have a history file.
+    pub(crate) stored_histories: BTreeSet<u32>,
+}
+
+impl RepositoryContents {
+    /// Returns the highest timeline of which anything is stored.
+    pub fn highest_timeline(&self) -> u32 {
+        let with_history = self.stored_histories.iter().copied();
+        with_history.fold(self.inventory.highest_used_timeline(), u32::max)
+    }
+}
+
+pub(crate) fn history_object(system_id: &str, timeline: u32) -> String {
+    format!("{system_id}/wal/{}", history_name(timeline))
 }
 
 impl BackupRepository {
@@ -201,6 +215,18 @@ impl BackupRepository {
         })
     }
 
+    /// Writes an object again as it is, if it exists.
+    pub(crate) async fn rewrite(&self, name: &str) -> Result<(), BackupError> {
+        match self.storage.get(name).await? {
+            Some(stored) => self.storage.overwrite(name, stored).await,
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) async fn is_cold(&self, name: &str) -> bool {
+        self.storage.is_cold(name).await
+    }
+
     pub(crate) async fn remove(&self, name: &str) -> Result<(), BackupError> {
         self.storage.remove(name).await
     }
@@ -224,13 +250,44 @@ impl BackupRepository {
     /// Fails if the repository cannot be read. An unusable manifest is not an error and is reported in
     /// [`RepositoryContents::unusable`].
     pub async fn contents(&self, system_id: &str) -> Result<RepositoryContents, BackupError> {
-        let mut contents = self.base_backups(system_id).await?;
-        contents.inventory.ranges = self.timeline_ranges(system_id).await?;
+        let mut contents = self.listing_with_histories(system_id).await?;
         for (timeline, range) in &mut contents.inventory.ranges {
             if let Some(period) = self.idle_period(system_id, *timeline).await? {
                 range.until = range.until.max(period.end.time);
             }
         }
+        Ok(contents)
+    }
+
+    /// Like [`Self::contents`], but the ranges of the timelines end with their last changes.
+    pub(crate) async fn listing_with_histories(&self, system_id: &str) -> Result<RepositoryContents, BackupError> {
+        let mut contents = self.listing(system_id).await?;
+        let detached = self.detached_timelines(system_id).await?;
+        let histories = &mut contents.inventory.histories;
+        for timeline in contents.stored_histories.iter().rev().copied() {
+            // A history contains those of its ancestors, so only one file of each branch is read.
+            if let Some(history) = histories.values().find_map(|later| later.of_ancestor(timeline)) {
+                histories.insert(timeline, history);
+                continue;
+            }
+            let text = match self.history_text(system_id, timeline).await {
+                // The latest point does not depend on an abandoned branch.
+                Err(BackupError::Damaged { .. }) if !histories.is_empty() => continue,
+                text => text?,
+            };
+            let history = History::parse(timeline, &String::from_utf8_lossy(&text));
+            histories.insert(timeline, history.without_ancestors_of(&detached));
+        }
+        Ok(contents)
+    }
+
+    /// Returns what the manifests and the names of the other objects show. The inventory has no histories.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read.
+    pub async fn listing(&self, system_id: &str) -> Result<RepositoryContents, BackupError> {
+        let mut contents = self.base_backups(system_id).await?;
+        contents.inventory.ranges = self.timeline_ranges(system_id).await?;
         // Releases 1 and 2 archived no files.
         for backup in contents.inventory.backups.values() {
             let range = TimelineRange {
@@ -240,18 +297,27 @@ impl BackupRepository {
             let known = contents.inventory.ranges.entry(backup.timeline).or_insert(range);
             known.from = known.from.min(range.from);
         }
-        let detached = self.detached_timelines(system_id).await?;
         for Object { name, bytes, modified } in self.list(&format!("{system_id}/wal")).await? {
             if let Some(segment) = Segment::parse_object_name(&name) {
                 contents.inventory.segments.insert(segment);
                 contents.archive_bytes += bytes;
                 contents.archived_at = contents.archived_at.max(Some(modified));
             } else if let Some(timeline) = parse_history_name(&name) {
-                let history = self.history(system_id, timeline, &detached).await?;
-                contents.inventory.histories.insert(timeline, history);
+                contents.stored_histories.insert(timeline);
             }
         }
         Ok(contents)
+    }
+
+    /// Returns whether the highest timeline in the repository descends from a backup.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read.
+    pub async fn leads_to_latest_point(&self, backup: &Manifest) -> Result<bool, BackupError> {
+        let inventory = self.listing_with_histories(&backup.system_id).await?.inventory;
+        Ok(inventory
+            .history(inventory.last_timeline())
+            .contains(backup.timeline, backup.end_lsn))
     }
 
     /// Adds the segments from the start of a backup on. This is cheaper than listing all of them.
@@ -268,20 +334,6 @@ impl BackupRepository {
             .filter_map(|object| Segment::parse_object_name(&object.name));
         contents.inventory.segments.extend(segments);
         Ok(())
-    }
-
-    /// Returns a timeline with its ancestors, back to the last of the `detached` timelines.
-    pub(crate) async fn history(
-        &self,
-        system_id: &str,
-        timeline: u32,
-        detached: &BTreeSet<u32>,
-    ) -> Result<History, BackupError> {
-        let text = match timeline {
-            1 => Bytes::new(),
-            _ => self.history_text(system_id, timeline).await?,
-        };
-        Ok(History::parse(timeline, &String::from_utf8_lossy(&text)).without_ancestors_of(detached))
     }
 
     /// Returns the base backups of a database, without listing its WAL.
@@ -375,13 +427,19 @@ impl BackupRepository {
     /// # Errors
     /// [`BackupError::Conflict`] if the repository has a different history for that timeline.
     pub async fn put_history(&self, system_id: &str, timeline: u32, text: Bytes) -> Result<(), BackupError> {
-        self.put_immutable(&format!("{system_id}/wal/{}", history_name(timeline)), text)
-            .await
+        self.put_immutable(&history_object(system_id, timeline), text).await
     }
 
     pub(crate) async fn history_text(&self, system_id: &str, timeline: u32) -> Result<Bytes, BackupError> {
-        self.get_required(&format!("{system_id}/wal/{}", history_name(timeline)))
-            .await
+        self.get_required(&history_object(system_id, timeline)).await
+    }
+
+    pub(crate) async fn intact_history_text(
+        &self,
+        system_id: &str,
+        timeline: u32,
+    ) -> Result<Option<Bytes>, BackupError> {
+        self.get_if_intact(&history_object(system_id, timeline)).await
     }
 
     /// Reserves a backup ID. Returns `false` if the ID is already in use.
@@ -403,6 +461,15 @@ impl BackupRepository {
 
     pub(crate) async fn part(&self, system_id: &str, id: &str, part: &str) -> Result<Bytes, BackupError> {
         self.get_required(&format!("{system_id}/base/{id}/{part}")).await
+    }
+
+    /// Returns whether a lifecycle rule has made a backup's database unreadable.
+    pub(crate) async fn is_backup_cold(&self, backup: &Manifest) -> bool {
+        let Some(part) = backup.parts.first() else {
+            return false;
+        };
+        self.is_cold(&format!("{}/base/{}/{}", backup.system_id, backup.id, part.name))
+            .await
     }
 
     pub(crate) async fn put_manifest(&self, manifest: &Manifest) -> Result<(), BackupError> {

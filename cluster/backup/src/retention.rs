@@ -1,8 +1,9 @@
-//! Retention: removes old backups and the WAL that only they need.
+//! Retention: removes old backups and the WAL and timelines that only they need.
 
 use jiff::SignedDuration;
 use serde::Serialize;
 
+use crate::repository::history_object;
 use crate::schedule::is_in_future;
 use crate::wal::Segment;
 use crate::{BackupError, BackupRepository, RepositoryContents, UnusableReason};
@@ -40,7 +41,7 @@ pub async fn prune(
         return Err(BackupError::Other("at least one backup must be kept".into()));
     }
     repository.claim(system_id, owner).await?;
-    let contents = repository.contents(system_id).await?;
+    let contents = repository.listing_with_histories(system_id).await?;
     reject_newer_backups(&contents)?;
     let now = conclave_runtime::clock::now();
     let mut backups = contents.inventory.backups.values();
@@ -71,6 +72,17 @@ pub async fn prune(
     ordered.sort_unstable();
     for segment in &ordered {
         repository.remove_segment(system_id, *segment).await?;
+    }
+    let kept = contents
+        .inventory
+        .backups
+        .values()
+        .filter(|backup| !backups.contains(&backup.id));
+    if let Some(first_needed) = kept.map(|backup| backup.timeline).min() {
+        for timeline in contents.stored_histories.range(..first_needed) {
+            repository.remove(&history_object(system_id, *timeline)).await?;
+        }
+        repository.remove_idle_periods_before(system_id, first_needed).await?;
     }
     Ok(Pruned {
         backups,

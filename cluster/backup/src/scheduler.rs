@@ -6,8 +6,9 @@ use std::time::Duration;
 use conclave_cluster_state::backup::BackupVerification;
 use conclave_cluster_state::settings::{BACKUP_PRUNE_ERROR, BACKUP_VERIFICATION};
 use conclave_filesync::summarize_files;
-use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
+use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock, progress};
+use conclave_status::details::WalArchiveDetails;
 use jiff::SignedDuration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -27,18 +28,21 @@ pub(crate) fn start(
     options: &ArchiveOptions,
     target: CheckedTarget,
     backups: watch::Receiver<BackupStatus>,
+    wal: watch::Receiver<WalArchiveDetails>,
     state: watch::Receiver<StateStatus>,
     tasks: &Tasks,
 ) -> watch::Receiver<Option<String>> {
     let (backup_error, receiver) = watch::channel(None);
     let interval = options.interval.min(MAX_POLL_INTERVAL);
-    // The target check reports a target that cannot be used.
+    let is_external = options.database.is_external();
+    // The target check and the WAL archiver report a target that cannot be used.
     let job = Job::new("backup schedule")
         .every(interval)
         .retry_after(interval)
         .max_age(crate::MAX_UPLOAD_AGE)
         .only_while(options.database.primary_condition())
         .only_while(target.usable_condition())
+        .only_while(Condition::watch(wal, move |wal| is_external || wal.active))
         .quiet();
     let scheduler = Scheduler {
         options: options.clone(),
@@ -124,8 +128,12 @@ impl Scheduler {
     async fn run_schedules(&mut self, repository: &BackupRepository, system_id: &str) -> Result<(), BackupError> {
         match repository.check_owner(system_id, &(self.options.owner)()).await {
             // The WAL archiver reports this.
-            Err(BackupError::Claimed { .. }) => return Ok(()),
+            Err(error) if error.awaits_claim() => return Ok(()),
             checked => checked?,
+        }
+        // The monitor reports a twin of this cluster. Pruning would keep the twin's backups instead of this cluster's.
+        if self.backups.borrow().details.error.is_some() {
+            return Ok(());
         }
         self.back_up_if_due(repository, system_id).await?;
         let is_created = self.unverified.is_some()

@@ -53,6 +53,19 @@ pub(crate) async fn query<T>(
     result.map_err(BackupError::query(action))
 }
 
+pub(crate) async fn system_id_and_timeline(database: &Client) -> Result<(String, u32), BackupError> {
+    let sql =
+        "SELECT system_identifier::text, ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int
+        FROM pg_control_system()";
+    let row = query("inspect the WAL", database.query_typed_one(sql, &[])).await?;
+    Ok((row.get(0), row.get::<_, i32>(1).unsigned_abs()))
+}
+
+pub(crate) async fn flush_position(database: &Client) -> Result<Lsn, BackupError> {
+    let reading = database.query_typed_one("SELECT pg_current_wal_flush_lsn()::text", &[]);
+    parse_lsn(query("read the current WAL position", reading).await?.get(0))
+}
+
 pub(crate) async fn segment_size(database: &Client) -> Result<SegmentSize, BackupError> {
     let sql = "SELECT bytes_per_wal_segment::bigint FROM pg_control_init()";
     let row = query("read the WAL segment size", database.query_typed_one(sql, &[])).await?;

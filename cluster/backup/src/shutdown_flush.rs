@@ -36,7 +36,7 @@ impl ShutdownFlush {
         }
         self.is_stopping.send_replace(true);
         match tokio::time::timeout(FLUSH_TIMEOUT, self.flush()).await {
-            Ok(Err(BackupError::Claimed { .. })) => Ok(()),
+            Ok(Err(error)) if error.awaits_claim() => Ok(()),
             Ok(result) => result,
             Err(_) => Err(BackupError::Timeout("waiting for the backup target")),
         }
@@ -46,7 +46,10 @@ impl ShutdownFlush {
         let system_id = self.options.system_id();
         let Some(system_id) = system_id else { return Ok(()) };
         let repository = self.target.repository().await?;
-        repository.check_owner(&system_id, &(self.options.owner)()).await?;
+        let is_copy = self.options.consensus.state().borrow().is_copy();
+        repository
+            .claim_unless_copy(&system_id, &(self.options.owner)(), is_copy)
+            .await?;
 
         let Some(database) = self.options.database.managed() else {
             return self.flush_state().await;

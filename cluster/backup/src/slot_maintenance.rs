@@ -101,7 +101,7 @@ impl SlotMaintenance {
         }
         let target = state.setting(&BACKUP_TARGET).map_err(BackupError::other)?;
         // A restored copy does not archive to the target of its original.
-        let will_archive = target.is_some() && !state.is_held();
+        let will_archive = target.is_some() && state.acts_as_production();
         Ok(will_archive.then_some(Lsn(0)))
     }
 }

@@ -1,14 +1,17 @@
-//! Moves a repository to another cluster (`conclave backup claim`).
+//! Moves a repository to another cluster (`conclave backup claim`), or to a cluster that has gone back in time.
 //!
 //! An original and its copy number their timelines independently, so one number can stand for two different WALs. A
 //! claim therefore has two steps. The first stores an owner name that no cluster has, which stops all writers. The
 //! second makes the new cluster the owner, once it is on a timeline above all those in the repository.
 
 use conclave_cluster_state::backup::RestoreOrigin;
+use conclave_cluster_state::database::{ChangeKind, DatabaseCommand};
+use conclave_cluster_state::settings::RESTORE_ORIGIN;
+use conclave_cluster_state::{ClusterState, Command};
 use jiff::Timestamp;
 
 use crate::plan::Inventory;
-use crate::{BackupError, BackupRepository};
+use crate::{ArchiveOptions, BackupError, BackupRepository};
 
 /// The cluster that claims a repository.
 #[derive(Debug, Clone, Copy)]
@@ -73,13 +76,13 @@ impl BackupRepository {
     /// # Errors
     /// Fails if the repository cannot be read or written.
     pub async fn finish_claim(&self, claimant: Claimant<'_>) -> Result<Option<u32>, BackupError> {
-        let contents = self.contents(claimant.system_id).await?;
+        let contents = self.listing(claimant.system_id).await?;
         // The claim is read last, because the command and the primary's node both try to finish it.
         let claim = self.read_claim(claimant.system_id).await?;
         let Some(mut claim) = claim.filter(|claim| claim.owner == unfinished_owner(claimant.owner)) else {
             return Ok(None);
         };
-        let highest = contents.inventory.highest_used_timeline();
+        let highest = contents.highest_timeline();
         if claimant.timeline <= highest {
             return Ok(Some(highest));
         }
@@ -93,6 +96,74 @@ impl BackupRepository {
         self.write_claim(claimant.system_id, &claim).await?;
         Ok(None)
     }
+}
+
+/// Claims this cluster's own repository again, because it has history that the primary of `timeline` lacks.
+pub(crate) async fn move_above(
+    options: &ArchiveOptions,
+    repository: &BackupRepository,
+    system_id: &str,
+    timeline: u32,
+) -> Result<(), BackupError> {
+    // A deposed primary also finds a higher timeline, but Raft has then allocated it before it was archived.
+    let state = options.consensus.linearizable().await?;
+    let database = state.database();
+    let config = database.replication_config.as_ref();
+    let is_current = config.is_some_and(|config| config.timeline == timeline) && database.change.is_none();
+    let owner = (options.owner)();
+    let claim = repository.read_claim(system_id).await?;
+    let Some(mut claim) = claim.filter(|claim| is_current && claim.owner == owner) else {
+        return Ok(());
+    };
+    tracing::warn!(
+        timeline,
+        "the backup target has history that this cluster lacks; moving above it and creating a backup"
+    );
+    claim.owner = unfinished_owner(&owner);
+    repository.write_claim(system_id, &claim).await?;
+    continue_claim(options, repository, &state, system_id).await
+}
+
+/// Finishes the claim, or starts the election that moves the database to a timeline above the target's.
+pub(crate) async fn continue_claim(
+    options: &ArchiveOptions,
+    repository: &BackupRepository,
+    state: &ClusterState,
+    system_id: &str,
+) -> Result<(), BackupError> {
+    let database = state.database();
+    let Some(config) = database
+        .replication_config
+        .as_ref()
+        .filter(|_| database.change.is_none())
+    else {
+        return Ok(());
+    };
+    let origin = state.setting(&RESTORE_ORIGIN).map_err(BackupError::other)?;
+    let claimant = Claimant {
+        system_id,
+        owner: &(options.owner)(),
+        timeline: config.timeline,
+        origin: origin.as_ref(),
+    };
+    let Some(last) = repository.finish_claim(claimant).await? else {
+        return Ok(());
+    };
+    tracing::info!(
+        last,
+        "moving the database to a timeline above those of the backup target"
+    );
+    let skip = Command::Database(DatabaseCommand::SkipTimelines { last });
+    // Until an upgrade is finalized, each election advances by one timeline instead.
+    if state.check_command_version(&skip).is_ok() {
+        options.consensus.propose(skip).await?;
+    }
+    let election = DatabaseCommand::Claim {
+        epoch: database.last_epoch + 1,
+        kind: ChangeKind::Failover,
+    };
+    options.consensus.propose(Command::Database(election)).await?;
+    Ok(())
 }
 
 #[cfg(test)]

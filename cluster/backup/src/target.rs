@@ -15,6 +15,7 @@ use conclave_runtime::DetachedThreads;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::claim::cluster_id;
 use crate::encryption::TargetKey;
 use crate::passphrase::Passphrase;
 use crate::repository::run_blocking;
@@ -220,6 +221,44 @@ impl BackupTarget {
         let file = encode_target_file(known.id.clone(), Some(wrap(key, &passphrase).await?))?;
         self.storage.overwrite(TARGET_FILE, file).await?;
         self.describe(&repository, user.cluster_key)
+    }
+
+    /// Writes `target.json` again if it is missing or in cold storage, although the cluster's backups are there. Returns
+    /// whether it did.
+    pub(crate) async fn put_back_target_file(
+        &self,
+        known: &KnownTarget,
+        user: TargetUser<'_>,
+    ) -> Result<bool, BackupError> {
+        match self.storage.get(TARGET_FILE).await {
+            Ok(None) | Err(BackupError::Damaged { .. }) => {}
+            other => return other.map(|_| false),
+        }
+        let passphrase = self.read_passphrase().await?;
+        let fingerprint = passphrase
+            .as_ref()
+            .map(|passphrase| passphrase.fingerprint(user.cluster_key));
+        let sealed_key = known.sealed_key.as_deref();
+        let key = sealed_key
+            .map(|sealed| unseal(sealed, user.cluster_key))
+            .transpose()?
+            .map(Arc::new);
+        let id = Some(known.id.clone());
+        let repository = BackupRepository::new(self.storage.clone(), id, key.clone(), passphrase.clone());
+        let owner = repository.owner(user.system_id).await?;
+        let is_own = owner.is_some_and(|owner| cluster_id(&owner) == cluster_id(user.owner));
+        if !is_own || fingerprint != known.passphrase_fingerprint {
+            return Ok(false);
+        }
+        let wrapped = match key.zip(passphrase) {
+            Some((key, passphrase)) => Some(wrap(key, &passphrase).await?),
+            None => None,
+        };
+        self.storage
+            .overwrite(TARGET_FILE, encode_target_file(known.id.clone(), wrapped)?)
+            .await?;
+        tracing::warn!("{TARGET_FILE} in the backup target was missing or unreadable, and has been put back");
+        Ok(true)
     }
 
     /// In an unencrypted target, the primary's node archives the keys again once the cluster has the new passphrase.

@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::backup::KnownTarget;
-use conclave_cluster_state::database::{ChangeKind, DatabaseCommand};
-use conclave_cluster_state::settings::{BACKUP_TARGET, RESTORE_HOLD, RESTORE_ORIGIN, SettingError};
+use conclave_cluster_state::backup::{KnownTarget, Unclaimed};
+use conclave_cluster_state::settings::{BACKUP_TARGET, RESTORE_HOLD, SettingError, UNCLAIMED};
 use conclave_cluster_state::{ClusterState, Command};
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
 use tokio::sync::watch;
 
 use crate::archive_slot::ArchiveSlot;
+use crate::claim::{Claim, cluster_id};
 use crate::session::connect;
-use crate::{ArchiveOptions, BackupError, BackupRepository, Claimant, TargetUser, unfinished_owner};
+use crate::takeover::continue_claim;
+use crate::{ArchiveOptions, BackupError, BackupRepository, TargetUser, unfinished_owner};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a node looks for a change of its role or of the cluster's target.
@@ -97,7 +98,7 @@ impl CheckedTarget {
 struct CheckInputs {
     known: Result<Option<KnownTarget>, SettingError>,
     serving_epoch: Option<u64>,
-    is_held: bool,
+    acts_as_production: bool,
     is_primary_changing: bool,
 }
 
@@ -107,7 +108,7 @@ impl CheckInputs {
         Self {
             known: state.setting(&BACKUP_TARGET),
             serving_epoch: options.database.serving_epoch(),
-            is_held: state.is_held(),
+            acts_as_production: state.acts_as_production(),
             is_primary_changing: state.database().change.is_some(),
         }
     }
@@ -161,7 +162,7 @@ async fn check(options: &ArchiveOptions, owner: &mut Option<String>) -> Result<O
         known = known_target(&state)?;
     }
     let cluster_key = &options.identity.cluster_key;
-    let opened = match &known {
+    let mut opened = match &known {
         Some(known) => options.target.open_known(known, cluster_key).await.map(Some),
         None => Ok(None),
     };
@@ -174,6 +175,14 @@ async fn check(options: &ArchiveOptions, owner: &mut Option<String>) -> Result<O
         system_id,
         owner: &(options.owner)(),
     };
+    if let Some(known) = known.as_ref().filter(|_| opened.is_err() && !state.is_copy()) {
+        match options.target.put_back_target_file(known, user).await {
+            Ok(true) => opened = options.target.open_known(known, cluster_key).await.map(Some),
+            Ok(false) => {}
+            // The first error says more about the target.
+            Err(error) => tracing::debug!(%error, "failed to put the target's ID back"),
+        }
+    }
     // A cluster that has used another target must finish its claim before it can change to this one.
     let followed = async {
         let repository = match &opened {
@@ -233,67 +242,60 @@ fn known_target(state: &ClusterState) -> Result<Option<KnownTarget>, BackupError
     state.setting(&BACKUP_TARGET).map_err(BackupError::other)
 }
 
-/// Continues this cluster's `conclave backup claim`, if it is unfinished. Returns the target's owner.
+/// Continues this cluster's claim if it is unfinished, and makes the cluster state follow it. Returns the target's owner.
 async fn follow_claim(
     options: &ArchiveOptions,
     repository: &BackupRepository,
     state: &ClusterState,
     user: TargetUser<'_>,
 ) -> Result<Option<String>, BackupError> {
-    let mut claim = repository.read_claim(user.system_id).await?;
+    let progress = state.backup_progress();
+    let is_own_target = progress.is_some_and(|progress| repository.id() == Some(&progress.target_id));
+    let mut claim = match repository.read_claim(user.system_id).await {
+        // A lifecycle rule may have taken the claim under which this cluster has been archiving.
+        Ok(None) | Err(BackupError::Damaged { .. }) if is_own_target && !state.is_copy() => {
+            Some(put_back_claim(repository, user).await?)
+        }
+        claim => claim?,
+    };
     if claim
         .as_ref()
         .is_some_and(|claim| claim.owner == unfinished_owner(user.owner))
     {
-        finish_claim(options, repository, state, user).await?;
+        continue_claim(options, repository, state, user.system_id).await?;
         claim = repository.read_claim(user.system_id).await?;
     }
     let Some(claim) = claim else { return Ok(None) };
-    let hold = state.setting(&RESTORE_HOLD).map_err(BackupError::other)?;
-    if claim.owner == user.owner && hold.is_some_and(|hold| claim.released_hold == Some(hold.id)) {
-        options.consensus.propose(RESTORE_HOLD.clear()).await?;
+    for command in ownership_commands(state, &claim, user.owner).map_err(BackupError::other)? {
+        options.consensus.propose(command).await?;
     }
     Ok(Some(claim.owner))
 }
 
-/// Finishes the claim, or starts the election that moves the database to a timeline above the target's.
-async fn finish_claim(
-    options: &ArchiveOptions,
-    repository: &BackupRepository,
-    state: &ClusterState,
-    user: TargetUser<'_>,
-) -> Result<(), BackupError> {
-    let database = state.database();
-    let Some(config) = database
-        .replication_config
-        .as_ref()
-        .filter(|_| database.change.is_none())
-    else {
-        return Ok(());
+async fn put_back_claim(repository: &BackupRepository, user: TargetUser<'_>) -> Result<Claim, BackupError> {
+    let claim = Claim {
+        owner: user.owner.to_owned(),
+        ..Claim::default()
     };
-    let origin = state.setting(&RESTORE_ORIGIN).map_err(BackupError::other)?;
-    let claimant = Claimant {
-        system_id: user.system_id,
-        owner: user.owner,
-        timeline: config.timeline,
-        origin: origin.as_ref(),
-    };
-    let Some(last) = repository.finish_claim(claimant).await? else {
-        return Ok(());
-    };
-    tracing::info!(
-        last,
-        "moving the database to a timeline above those of the claimed backup target"
-    );
-    let skip = Command::Database(DatabaseCommand::SkipTimelines { last });
-    // Until an upgrade is finalized, each election advances by one timeline instead.
-    if state.check_command_version(&skip).is_ok() {
-        options.consensus.propose(skip).await?;
+    repository.write_claim(user.system_id, &claim).await?;
+    tracing::warn!("the claim in the backup target was missing or unreadable, and has been put back");
+    Ok(claim)
+}
+
+/// Returns the commands with which the cluster state follows the claim in the target.
+fn ownership_commands(state: &ClusterState, claim: &Claim, owner: &str) -> Result<Vec<Command>, SettingError> {
+    let mut commands = Vec::new();
+    if claim.owner == owner {
+        let hold = state.setting(&RESTORE_HOLD)?;
+        let ends_hold = hold.is_some_and(|hold| claim.released_hold == Some(hold.id));
+        if state.is_copy() && (claim.is_explicit || ends_hold) {
+            commands.push(UNCLAIMED.clear());
+        }
+        commands.extend(ends_hold.then(|| RESTORE_HOLD.clear()));
+    } else if cluster_id(&claim.owner) == cluster_id(owner) && claim.owner != unfinished_owner(owner) {
+        // Version 0.5 marked a copy only with its hold. One that it has released may be serving users.
+        let is_superseded = claim.is_explicit || state.is_held();
+        commands.extend((is_superseded && !state.is_copy()).then(|| UNCLAIMED.put(&Unclaimed::Superseded)));
     }
-    let election = DatabaseCommand::Claim {
-        epoch: database.last_epoch + 1,
-        kind: ChangeKind::Failover,
-    };
-    options.consensus.propose(Command::Database(election)).await?;
-    Ok(())
+    Ok(commands)
 }

@@ -118,11 +118,24 @@ impl History {
         self
     }
 
+    /// Returns the ancestors and the timeline itself, oldest first.
+    pub(crate) fn timelines(&self) -> impl DoubleEndedIterator<Item = u32> {
+        let ancestors = self.ancestors.iter().map(|(timeline, _)| *timeline);
+        ancestors.chain([self.timeline])
+    }
+
+    /// Returns the history of an ancestor, which is the beginning of this one.
+    pub(crate) fn of_ancestor(&self, timeline: u32) -> Option<Self> {
+        let index = self.ancestors.iter().position(|(ancestor, _)| *ancestor == timeline)?;
+        let ancestors = self.ancestors[..index].to_vec();
+        Some(Self { timeline, ancestors })
+    }
+
     /// Returns the segment file that holds segment `number` in this history. A segment that contains a fork belongs to
     /// the new timeline, whose file starts with a copy of the old timeline's data.
     pub fn segment(&self, number: u64, size: SegmentSize) -> Segment {
         let end = (number + 1) * size.bytes();
-        let fork = self.ancestors.iter().find(|(_, at)| end <= at.0);
+        let fork = self.ancestors.get(self.ancestors.partition_point(|(_, at)| at.0 < end));
         Segment {
             number,
             timeline: fork.map_or(self.timeline, |(timeline, _)| *timeline),

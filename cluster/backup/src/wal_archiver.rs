@@ -9,7 +9,6 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,13 +21,14 @@ use tokio::sync::watch;
 use tokio_postgres::Client;
 
 use crate::archive_slot::ArchiveSlot;
+use crate::opening::{self, LocalWal, OpenArchive};
 use crate::plan::{NextSegment, next_segment};
 use crate::repository::run_blocking;
-use crate::session::{connect, parse_lsn, query, segment_size};
+use crate::session::{connect, flush_position};
 use crate::state::StateArchiver;
 use crate::target_check::CheckedTarget;
-use crate::wal::{History, Segment, SegmentSize, history_name};
-use crate::{ArchiveOptions, BackupError, BackupRepository, OwnerNameFn};
+use crate::wal::{Segment, SegmentSize};
+use crate::{ArchiveOptions, BackupError};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a cluster that does not own the repository checks whether it has become the owner.
@@ -42,6 +42,7 @@ pub(crate) fn start(
     target: CheckedTarget,
     files: StateArchiver,
     status: watch::Sender<WalArchiveDetails>,
+    abandoned_timeline: watch::Sender<Option<u32>>,
     tasks: &Tasks,
 ) {
     let Some(database) = options.database.managed().cloned() else {
@@ -52,7 +53,8 @@ pub(crate) fn start(
         .only_while(database.primary_condition());
     let task = WalArchiver {
         target,
-        owner: Arc::clone(&options.owner),
+        options: options.clone(),
+        abandoned_timeline,
         server: database.local().clone(),
         database,
         status,
@@ -67,7 +69,8 @@ pub(crate) fn start(
 
 struct WalArchiver {
     target: CheckedTarget,
-    owner: OwnerNameFn,
+    options: ArchiveOptions,
+    abandoned_timeline: watch::Sender<Option<u32>>,
     database: Database,
     server: LocalServer,
     status: watch::Sender<WalArchiveDetails>,
@@ -82,24 +85,20 @@ struct WalArchiver {
 
 struct TimelineProgress {
     epoch: u64,
-    repository: BackupRepository,
-    system_id: String,
-    history: History,
-    segment_size: SegmentSize,
-    archived: Option<Segment>,
+    archive: OpenArchive,
 }
 
 impl TimelineProgress {
     fn next_batch(&self, dir: &Path, discarded_until: Lsn, flushed: Lsn) -> Result<Vec<NextSegment>, BackupError> {
-        let size = self.segment_size;
+        let size = self.archive.segment_size;
         let last_discarded = size.number_at(discarded_until).checked_sub(1);
-        let last_discarded = last_discarded.map(|number| self.history.segment(number, size));
-        let last_handled = self.archived.max(last_discarded);
+        let last_discarded = last_discarded.map(|number| self.archive.history.segment(number, size));
+        let last_handled = self.archive.archived.max(last_discarded);
         if last_handled.is_some_and(|last| size.number_at(flushed) <= last.number + 1) {
             return Ok(Vec::new());
         }
         let present = list_segments(dir, size)?;
-        let after = |last| next_segment(&self.history, last, &present, flushed);
+        let after = |last| next_segment(&self.archive.history, last, &present, flushed);
         let segments = std::iter::successors(after(last_handled), |next| after(Some(next.segment)));
         Ok(segments.take(BATCH_BYTES.div_ceil(size.bytes()) as usize).collect())
     }
@@ -121,12 +120,15 @@ impl Work for WalArchiver {
                 }
                 self.client = None;
                 self.progress = None;
-                self.update_status(|status| status.trouble = Some(error.to_string()));
+                self.update_status(|status| {
+                    status.active &= !error.awaits_claim();
+                    status.trouble = Some(error.to_string());
+                });
             }
         }
         match result {
             // A restored copy waits for its claim, which has its own cause in the status.
-            Err(BackupError::Claimed { .. }) => Ok(Round::Done),
+            Err(error) if error.awaits_claim() => Ok(Round::Done),
             other => Ok(other?),
         }
     }
@@ -187,13 +189,11 @@ impl WalArchiver {
         let (Some(client), Some(progress)) = (&self.client, &self.progress) else {
             return Ok(Round::NotDue);
         };
-        if self.target.repository().await? != progress.repository {
+        if self.target.repository().await? != progress.archive.repository {
             self.progress = None;
             return Ok(Round::NotDue);
         }
-        let sql = "SELECT pg_current_wal_flush_lsn()::text";
-        let row = query("read the current WAL position", client.query_one(sql, &[])).await?;
-        let flushed = parse_lsn(row.get(0))?;
+        let flushed = flush_position(client).await?;
         let dir = self.server.data.join("pg_wal");
         let discarded_until = self.files.status().borrow().discarded_until;
         let batch = progress.next_batch(&dir, discarded_until, flushed)?;
@@ -201,9 +201,9 @@ impl WalArchiver {
             self.advance_slot().await?;
             return Ok(Round::Done);
         };
-        let repository = progress.repository.clone();
-        let system_id = progress.system_id.clone();
-        repository.claim(&system_id, &(self.owner)()).await?;
+        let repository = progress.archive.repository.clone();
+        let system_id = progress.archive.system_id.clone();
+        repository.claim(&system_id, &(self.options.owner)()).await?;
         self.files.flush(batch_end).await;
         // Concurrent uploads could leave a gap in the archive after a crash.
         for next in batch {
@@ -233,9 +233,9 @@ impl WalArchiver {
 
     fn archived(&mut self, segment: Segment, lost: Option<(u64, u64)>) {
         let Some(progress) = &mut self.progress else { return };
-        progress.archived = Some(segment);
+        progress.archive.archived = Some(segment);
         let lost = lost.map(|(first, last)| {
-            let name = |number| progress.history.segment(number, segment.size).name();
+            let name = |number| progress.archive.history.segment(number, segment.size).name();
             format!("{} to {}", name(first), name(last))
         });
         if let Some(lost) = &lost {
@@ -244,7 +244,7 @@ impl WalArchiver {
                 "WAL was removed before it was archived; only a new backup can be restored to a later point"
             );
         }
-        let timeline = progress.history.timeline;
+        let timeline = progress.archive.history.timeline;
         self.update_status(|status| {
             status.active = true;
             status.timeline = timeline;
@@ -255,76 +255,33 @@ impl WalArchiver {
         });
     }
 
-    /// Claims the repository, prepares the slot, archives the timeline history files and finds the last archived
-    /// segment.
+    /// Prepares the slot, and opens the archive.
     async fn init_epoch(&self, epoch: u64) -> Result<TimelineProgress, BackupError> {
         let client = self
             .client
             .as_ref()
             .ok_or(BackupError::Timeout("connecting to the server"))?;
-        let sql = "SELECT (SELECT system_identifier::text FROM pg_control_system()),
-            ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int";
-        let row = query("inspect the WAL", client.query_one(sql, &[])).await?;
-        let system_id: String = row.get(0);
-        let timeline: i32 = row.get(1);
         // The slot comes first, so that it retains the WAL while the target is unreachable.
         self.slot(client).ensure().await?;
-        let repository = match self.claim(&system_id).await {
+        let wal = LocalWal::of(&self.server);
+        let opened = async { opening::open(&self.options, self.target.repository().await?, client, &wal).await };
+        let archive = match opened.await {
             Err(rejected @ BackupError::Claimed { .. }) => {
                 // The slot would retain WAL that is never archived.
                 self.slot(client).remove().await?;
                 return Err(rejected);
             }
-            claimed => claimed?,
+            opened => opened?,
         };
-        let timeline = u32::try_from(timeline).unwrap_or(0);
-        let dir = self.server.data.join("pg_wal");
-        let history = archive_histories(&repository, &system_id, timeline, &dir).await?;
-        let contents = repository.contents(&system_id).await?;
-        let archived = history.last_of(&contents.inventory.segments);
+        self.abandoned_timeline.send_replace(archive.abandoned_timeline);
         self.update_status(|status| {
             status.active = true;
-            status.timeline = timeline;
-            status.archived_until = archived.map_or(Lsn(0), Segment::end);
-            status.archived_at = contents.archived_at;
+            status.timeline = archive.history.timeline;
+            status.archived_until = archive.archived.map_or(Lsn(0), Segment::end);
+            status.archived_at = archive.archived_at;
         });
-        Ok(TimelineProgress {
-            epoch,
-            repository,
-            system_id,
-            history,
-            segment_size: segment_size(client).await?,
-            archived,
-        })
+        Ok(TimelineProgress { epoch, archive })
     }
-
-    async fn claim(&self, system_id: &str) -> Result<BackupRepository, BackupError> {
-        let repository = self.target.repository().await?;
-        repository.claim(system_id, &(self.owner)()).await?;
-        Ok(repository)
-    }
-}
-
-/// Archives the history files of a timeline and its ancestors, skipping files that do not exist.
-async fn archive_histories(
-    repository: &BackupRepository,
-    system_id: &str,
-    timeline: u32,
-    dir: &Path,
-) -> Result<History, BackupError> {
-    let read_history = |timeline: u32| std::fs::read_to_string(dir.join(history_name(timeline))).unwrap_or_default();
-    let detached = repository.detached_timelines(system_id).await?;
-    let history = History::parse(timeline, &read_history(timeline)).without_ancestors_of(&detached);
-    let ancestors = history.ancestors.iter().map(|(ancestor, _)| *ancestor);
-    for timeline_id in ancestors.chain([timeline]) {
-        let text = read_history(timeline_id);
-        if !text.is_empty() {
-            repository
-                .put_history(system_id, timeline_id, Bytes::from(text))
-                .await?;
-        }
-    }
-    Ok(history)
 }
 
 fn list_segments(dir: &Path, size: SegmentSize) -> Result<BTreeSet<Segment>, BackupError> {
@@ -338,7 +295,7 @@ fn list_segments(dir: &Path, size: SegmentSize) -> Result<BTreeSet<Segment>, Bac
 
 /// Reads a complete segment. Returns `None` if the server has recycled the file in the meantime and may be writing to
 /// it.
-async fn read_segment(dir: &Path, segment: Segment) -> Result<Option<Bytes>, BackupError> {
+pub(crate) async fn read_segment(dir: &Path, segment: Segment) -> Result<Option<Bytes>, BackupError> {
     let path: PathBuf = dir.join(segment.name());
     let from = path.clone();
     let read = run_blocking(move || {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::ClusterState;
 use crate::database::Lsn;
 use crate::settings::{
-    BACKUP_PROGRESS, BACKUP_TARGET, BACKUP_VERIFICATION, RESTORE_HOLD, STATE_BACKUP_KEYS, secrets_key,
+    BACKUP_PROGRESS, BACKUP_TARGET, BACKUP_VERIFICATION, RESTORE_HOLD, STATE_BACKUP_KEYS, UNCLAIMED, secrets_key,
 };
 
 /// The cluster's backup target. A node writes only to a target that matches this.
@@ -103,6 +103,15 @@ pub struct RestoreHold {
     pub since: Timestamp,
 }
 
+/// The reason why a cluster leaves the backups, the virtual IP, the agents and the webhooks to another one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Unclaimed {
+    /// It was restored on a new node, and its original may still run.
+    Restored,
+    /// A copy of it has claimed its backups.
+    Superseded,
+}
+
 /// Returns the number that replaces PostgreSQL's system identifier in the backups of a cluster with an external
 /// database. It is the FNV-1a hash of the cluster's ID, so it stays the same when the database moves.
 pub fn external_archive_id(cluster_id: &str) -> String {
@@ -143,6 +152,17 @@ impl ClusterState {
     /// Returns whether the cluster is held after a restore. A hold that cannot be decoded counts.
     pub fn is_held(&self) -> bool {
         self.setting(&RESTORE_HOLD) != Ok(None)
+    }
+
+    /// Returns whether another cluster with the same identity may be the production one. A value that cannot be decoded
+    /// counts.
+    pub fn is_copy(&self) -> bool {
+        self.setting(&UNCLAIMED) != Ok(None)
+    }
+
+    /// Returns whether this cluster may present itself to users as the production one.
+    pub fn acts_as_production(&self) -> bool {
+        !self.is_copy() && !self.is_held()
     }
 
     /// Returns the names of the settings that hold the encryption keys of secrets.

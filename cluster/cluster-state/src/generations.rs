@@ -25,15 +25,18 @@ pub struct MemberGeneration {
     pub sealed: String,
 }
 
-/// The CA that signs client-facing certificates after the original CA has been replaced. It comes from a generation.
+/// The CA that signs client-facing certificates after the original one has been replaced or renewed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientFacingCa {
-    /// The ID of that generation.
+    /// The ID of the generation that the CA comes from.
     pub id: String,
     /// The CA certificate in PEM format.
     pub certificate: String,
     /// The CA's encrypted private key.
     pub sealed_key: String,
+    /// The expiry of the certificate before the last renewal, until an operator confirms that no client relies on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_until: Option<jiff::Timestamp>,
 }
 
 impl ClientFacingCa {
@@ -207,6 +210,7 @@ mod tests {
         cluster.report(3, "a");
         assert!(cluster.0.is_client_facing_ca_due().unwrap());
         let ca = ClientFacingCa {
+            previous_until: None,
             id: "a".into(),
             certificate: String::new(),
             sealed_key: String::new(),

@@ -14,7 +14,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::backup::{BackupCleanup, BackupProgress, BackupVerification, KnownTarget, RestoreHold, RestoreOrigin};
+use crate::backup::{
+    BackupCleanup, BackupProgress, BackupVerification, KnownTarget, RestoreHold, RestoreOrigin, Unclaimed,
+};
 use crate::configuration::{NodeRetention, StoredConfiguration};
 use crate::database_identity::{DatabaseAcceptance, DatabaseToken};
 use crate::{ClientFacingCa, ClusterState, Command, JoinAttempt, MemberGeneration, NodeCondition, NodeId, NodeMove};
@@ -99,6 +101,12 @@ pub const BACKUP_CLEANUP: Setting<BackupCleanup> = Setting::new("backup.status.c
 pub const RESTORE_ORIGIN: Setting<RestoreOrigin> = Setting::new("restore.origin");
 /// The hold of a restored cluster, until an operator releases it.
 pub const RESTORE_HOLD: Setting<RestoreHold> = Setting::new("restore.hold");
+/// The reason why another cluster may be the production one, until an operator runs `conclave backup claim`.
+pub const UNCLAIMED: Setting<Unclaimed> = Setting::new("restore.unclaimed");
+/// The server process that has the external database.
+pub const DATABASE_SERVER: Setting<String> = Setting::new("database.server");
+/// The server process in which each node has last found the external database.
+pub const NODE_DATABASE_SERVER: SettingFamily<String> = SettingFamily::new("database.server_of.");
 /// The newest token that the database is known to have committed.
 pub const DATABASE_TOKEN: Setting<DatabaseToken> = Setting::new("database.token");
 /// The ID of the last acceptance of a database that the leader has carried out.
@@ -355,6 +363,8 @@ impl ClusterState {
             self.setting(&BACKUP_TIMELINE).err(),
             self.setting(&RESTORE_ORIGIN).err(),
             self.setting(&RESTORE_HOLD).err(),
+            self.setting(&UNCLAIMED).err(),
+            self.setting(&DATABASE_SERVER).err(),
             self.setting(&DATABASE_TOKEN).err(),
             self.setting(&DATABASE_LINEAGE).err(),
             self.setting(&DATABASE_ACCEPTANCE).err(),
@@ -383,6 +393,7 @@ impl ClusterState {
             self.setting(&COPYING_FILES.of(node)).err(),
             self.setting(&REPLACED_NODE.of(node)).err(),
             self.setting(&DATABASE_REBUILD.of(node)).err(),
+            self.setting(&NODE_DATABASE_SERVER.of(node)).err(),
         ]
     }
 }

@@ -1,5 +1,5 @@
 //! Renews this node's certificates: before they expire, when the cluster requests a rotation, and for each new
-//! generation of member keys, which the leader starts.
+//! generation of member keys, which the leader starts. The leader also renews the CA.
 //!
 //! The CA keys are stored encrypted in the replicated state, and every member can decrypt them. A node therefore signs
 //! its own certificates without contacting another node.
@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::{ClusterState, Command, NodeId, report_generation};
-use conclave_net::{CaBundle, ClusterKey, Credentials, MemberKeys, NodeIdentity, new_key_and_request};
+use conclave_net::{
+    CA_RENEWAL_NOTICE, CaBundle, ClusterKey, Credentials, MemberKeys, NodeIdentity, new_key_and_request,
+};
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock};
 use tokio::time::Instant;
@@ -139,6 +141,14 @@ impl CertificateRenewer {
                 state,
                 key_generations::next_generation_command,
                 "rotating the member keys",
+            )
+            .await?;
+            return Ok(ROTATION_POLL_INTERVAL);
+        } else if time_until(self.identity.ca_bundle.signing_validity()?.until - CA_RENEWAL_NOTICE).is_zero() {
+            self.propose_as_leader(
+                state,
+                key_generations::renew_client_ca_command,
+                "renewed the CA; clients need the new ca.pem before the previous one expires",
             )
             .await?;
             return Ok(ROTATION_POLL_INTERVAL);

@@ -4,7 +4,8 @@
 //! example during a restore drill. The incarnation ID distinguishes the two where both would write to the same
 //! location.
 
-use conclave_cluster_state::settings::CLUSTER_INCARNATION;
+use conclave_cluster_state::backup::Unclaimed;
+use conclave_cluster_state::settings::{CLUSTER_INCARNATION, UNCLAIMED};
 use conclave_cluster_state::{ClusterState, Proposal, RequestId};
 use conclave_runtime::clock;
 
@@ -19,10 +20,11 @@ pub fn cluster_incarnation(state: &ClusterState) -> String {
     }
 }
 
-/// Starts a new incarnation by applying the change as Raft log entry `index`.
+/// Starts a new incarnation, which is a copy until it is claimed, by applying the changes as Raft log entry `index`.
 pub(crate) fn start_new(state: &mut ClusterState, index: u64) {
-    let request = RequestId(uuid::Uuid::now_v7());
-    let now = clock::now();
-    let command = CLUSTER_INCARNATION.put(&uuid::Uuid::new_v4().to_string());
-    let _done = state.apply(index, Proposal::new(request, now, command));
+    let incarnation = CLUSTER_INCARNATION.put(&uuid::Uuid::new_v4().to_string());
+    for command in [incarnation, UNCLAIMED.put(&Unclaimed::Restored)] {
+        let request = RequestId(uuid::Uuid::now_v7());
+        let _done = state.apply(index, Proposal::new(request, clock::now(), command));
+    }
 }

@@ -7,7 +7,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use conclave_cluster_state::{ClientFacingCa, ClusterIdentity, ClusterState, Command, NodeId};
-use conclave_net::{CertificateAuthority, ClusterKey, Generation, Generations};
+use conclave_net::{CertificateAuthority, ClusterKey, FIRST_GENERATION, Generation, Generations};
 use conclave_types::Credential;
 use serde::{Deserialize, Serialize};
 
@@ -64,13 +64,24 @@ impl NodeCertificates {
 /// Returns, as PEM, the CA that signs client-facing certificates and the CA that can replace it, which is the latest
 /// generation's.
 pub(crate) fn trusted_cas(cluster_key: &ClusterKey, state: &ClusterState) -> Result<String, ConsensusError> {
-    let signing_ca = match state.client_facing_ca()? {
-        Some(authority) => authority.certificate,
-        None => facts(state)?.ca_certificate.clone(),
+    let signing_ca = stored_client_facing_ca(state)?;
+    let latest = latest_key_material(cluster_key, state)?.map(|material| material.generations.current);
+    let next = latest.filter(|generation| generation.id != signing_ca.id);
+    Ok(signing_ca.certificate + &next.map(|generation| generation.authority).unwrap_or_default())
+}
+
+/// Builds the command that extends the validity of the CA that signs client-facing certificates.
+pub(crate) fn renew_client_ca_command(
+    cluster_key: &ClusterKey,
+    state: &ClusterState,
+) -> Result<Command, ConsensusError> {
+    let current = client_facing_ca(cluster_key, state)?;
+    let renewed = ClientFacingCa {
+        certificate: current.renewed_certificate()?,
+        previous_until: Some(current.validity()?.until),
+        ..stored_client_facing_ca(state)?
     };
-    let latest_ca = latest_key_material(cluster_key, state)?.map(|material| material.generations.current.authority);
-    let next_ca = latest_ca.filter(|next_ca| *next_ca != signing_ca);
-    Ok(signing_ca + &next_ca.unwrap_or_default())
+    Ok(renewed.activate_command())
 }
 
 /// Builds the command that makes the latest generation's CA sign the client-facing certificates.
@@ -84,6 +95,7 @@ pub(crate) fn switch_client_ca_command(
         id: material.generations.current.id,
         certificate: material.generations.current.authority,
         sealed_key: STANDARD.encode(cluster_key.seal(material.authority_key.expose().as_bytes())?),
+        previous_until: None,
     };
     Ok(authority.activate_command())
 }
@@ -146,14 +158,24 @@ fn latest_key_material(cluster_key: &ClusterKey, state: &ClusterState) -> Result
 
 /// Returns the CA that signs client-facing certificates.
 fn client_facing_ca(cluster_key: &ClusterKey, state: &ClusterState) -> Result<CertificateAuthority, ConsensusError> {
-    if let Some(authority) = state.client_facing_ca()? {
-        let sealed = STANDARD
-            .decode(&authority.sealed_key)
-            .map_err(|error| unreadable(&error))?;
-        return load_ca(cluster_key, &authority.certificate, &sealed);
+    let stored = stored_client_facing_ca(state)?;
+    let sealed = STANDARD
+        .decode(&stored.sealed_key)
+        .map_err(|error| unreadable(&error))?;
+    load_ca(cluster_key, &stored.certificate, &sealed)
+}
+
+fn stored_client_facing_ca(state: &ClusterState) -> Result<ClientFacingCa, ConsensusError> {
+    if let Some(stored) = state.client_facing_ca()? {
+        return Ok(stored);
     }
     let facts = facts(state)?;
-    load_ca(cluster_key, &facts.ca_certificate, &facts.sealed_ca_key)
+    Ok(ClientFacingCa {
+        id: FIRST_GENERATION.to_owned(),
+        certificate: facts.ca_certificate.clone(),
+        sealed_key: STANDARD.encode(&facts.sealed_ca_key),
+        previous_until: None,
+    })
 }
 
 fn load_ca(

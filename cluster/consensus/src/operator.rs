@@ -74,6 +74,9 @@ pub struct Inspection {
     /// The hold after a restore.
     #[serde(default)]
     pub restore_hold: Option<RestoreHold>,
+    /// Whether the cluster is a copy that no operator has claimed.
+    #[serde(default)]
+    pub is_copy: bool,
 }
 
 fn next_authority(state: &ClusterState) -> Option<String> {
@@ -117,6 +120,7 @@ impl Inspection {
             backup_target: state.setting(&BACKUP_TARGET).ok().flatten(),
             backup_cleanup: state.setting(&BACKUP_CLEANUP).ok().flatten(),
             restore_origin: state.setting(&RESTORE_ORIGIN).ok().flatten(),
+            is_copy: state.is_copy(),
             restore_hold: state.setting(&RESTORE_HOLD).ok().flatten(),
             conditions: state
                 .nodes()

@@ -8,11 +8,13 @@
 //! This crate does not depend on the contents of the databases. It uses Raft only to commit commands and to read the
 //! applied state. See docs/reference/postgres.md.
 
+mod control_data;
 pub mod coordinator;
 mod coordinator_task;
 mod driver;
 mod error;
 mod external;
+mod launcher;
 mod local;
 mod logins;
 mod lost_writes;
@@ -45,9 +47,11 @@ use driver::{Driver, DriverOptions};
 use manager_role::ManagerRole;
 use network::{Acceptor, Clients, Network};
 
-pub use driver::{programs_dir, programs_dir_of};
+pub use control_data::ControlData;
+pub use driver::{ProgramVersion, programs_dir, programs_dir_of};
 pub use error::DatabaseError;
 pub use external::{ExternalDatabase, ExternalError, ExternalOptions, ExternalSession};
+pub use launcher::{Launcher, output_tail, run_program, server_inquiry};
 pub use local::LocalServer;
 pub use logins::{DEFAULT_LOGIN_CONNECTIONS, Login, Logins};
 pub use lost_writes::LostWrites;

@@ -57,8 +57,7 @@ impl StoppedDatabase {
     /// # Errors
     /// Fails if its control file or its WAL directory cannot be read.
     pub async fn identity(&self) -> Result<(String, u32), DatabaseError> {
-        let system_id = self.programs.control_data("Database system identifier").await?;
-        let system_id = system_id.ok_or_else(|| DatabaseError::Unexpected("the database has no identifier".into()))?;
+        let system_id = self.programs.control_data().await?.system_id;
         Ok((system_id, self.programs.latest_timeline()?))
     }
 
@@ -92,9 +91,7 @@ impl StoppedDatabase {
             )
         })?;
         let new = old.create_upgraded_copy(version).await?;
-        let system_id = new.control_data("Database system identifier").await?;
-        let system_id =
-            system_id.ok_or_else(|| DatabaseError::Unexpected("the upgraded database has no identifier".into()))?;
+        let system_id = new.control_data().await?.system_id;
         Ok(Upgraded {
             data: new.layout.data,
             version,

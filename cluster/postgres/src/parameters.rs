@@ -18,17 +18,14 @@ pub struct Parameter {
     pub name: &'static str,
     /// The default value if the parameter constrains standbys, and `None` otherwise.
     pub constrained_default: Option<u64>,
-    /// The parameter's label in the output of `pg_controldata`.
-    control_label: &'static str,
     /// The minimum value that Conclave itself needs.
     min: u64,
 }
 
-const fn constrained(name: &'static str, value: u64, control_label: &'static str, min: u64) -> Parameter {
+const fn constrained(name: &'static str, value: u64, min: u64) -> Parameter {
     Parameter {
         name,
         constrained_default: Some(value),
-        control_label,
         min,
     }
 }
@@ -37,18 +34,17 @@ const fn unconstrained(name: &'static str) -> Parameter {
     Parameter {
         name,
         constrained_default: None,
-        control_label: "",
         min: 0,
     }
 }
 
 /// All parameters that operators can set.
 pub const PARAMETERS: [Parameter; 25] = [
-    constrained("max_connections", 200, "max_connections setting", 100),
-    constrained("max_locks_per_transaction", 64, "max_locks_per_xact setting", 64),
-    constrained("max_prepared_transactions", 0, "max_prepared_xacts setting", 0),
-    constrained("max_wal_senders", 20, "max_wal_senders setting", 10),
-    constrained("max_worker_processes", 8, "max_worker_processes setting", 8),
+    constrained("max_connections", 200, 100),
+    constrained("max_locks_per_transaction", 64, 64),
+    constrained("max_prepared_transactions", 0, 0),
+    constrained("max_wal_senders", 20, 10),
+    constrained("max_worker_processes", 8, 8),
     unconstrained("autovacuum_max_workers"),
     unconstrained("autovacuum_naptime"),
     unconstrained("autovacuum_vacuum_scale_factor"),
@@ -210,19 +206,6 @@ pub(crate) fn constrained_names() -> Vec<&'static str> {
     constrained_parameters().map(|(parameter, _)| parameter.name).collect()
 }
 
-/// Parses the standby-constraining parameters from the output of `pg_controldata`.
-pub(crate) fn parse_control_data(text: &str) -> BTreeMap<&'static str, u64> {
-    let value = |parameter: &Parameter| {
-        let line = text
-            .lines()
-            .find_map(|line| line.strip_prefix(parameter.control_label)?.strip_prefix(':'))?;
-        line.trim().parse().ok()
-    };
-    constrained_parameters()
-        .filter_map(|(parameter, _)| Some((parameter.name, value(parameter)?)))
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -251,16 +234,6 @@ mod tests {
         ] {
             assert!(check(name, value).is_err(), "{name} = {value}");
         }
-    }
-
-    #[test]
-    fn parses_parameters_from_control_data() {
-        let text = "max_connections setting:              200\nmax_prepared_xacts setting:           0\n";
-        let read = parse_control_data(text);
-        assert_eq!(
-            read,
-            BTreeMap::from([("max_connections", 200), ("max_prepared_transactions", 0)])
-        );
     }
 
     #[test]

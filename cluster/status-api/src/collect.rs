@@ -136,6 +136,7 @@ impl StatusCollector {
             failure_tolerance: 0,
             failover_paused: is_failover_paused(state),
             held: state.is_held(),
+            unclaimed: state.is_copy(),
             recovery_point: state
                 .backup_progress()
                 .and_then(|progress| Some(progress.recovery_point?.time)),

@@ -146,7 +146,12 @@ fn has_wrong_database(status: &ClusterStatus) -> bool {
         let code = report.parts.store.as_ref().and_then(|store| store.health.code);
         matches!(
             code,
-            Some(CauseCode::DatabaseEmpty | CauseCode::DatabaseForeign | CauseCode::DatabaseWentBack)
+            Some(
+                CauseCode::DatabaseEmpty
+                    | CauseCode::DatabaseForeign
+                    | CauseCode::DatabaseWentBack
+                    | CauseCode::DatabaseDiffers
+            )
         )
     };
     status.reports().next().is_some() && status.reports().all(is_wrong)

@@ -5,7 +5,8 @@ use crate::{Cause, CauseCode, ClusterStatus, NodeReport};
 
 type Check = fn(&ArchiveDetails) -> Option<String>;
 
-const CHECKS: [(CauseCode, Check); 6] = [
+const CHECKS: [(CauseCode, Check); 7] = [
+    (CauseCode::BackupUnreadable, unreadable_backups),
     (CauseCode::NoBaseBackup, no_base_backup),
     (CauseCode::BackupOverdue, overdue_backup),
     (CauseCode::BackupFromFuture, backups_from_future),
@@ -20,6 +21,11 @@ pub(crate) fn backup_problems(status: &ClusterStatus) -> Vec<Cause> {
         let why = "this cluster is held after a restore: it resumes no executions, and runs no schedules, policies, \
             hooks, webhooks or drills";
         problems.push(Cause::new(CauseCode::RestoreHeld, "cluster/restore", why, None));
+    }
+    if status.unclaimed {
+        let why = "this cluster is a restored copy, or a copy has claimed its backups: it leaves the backup target, the \
+            virtual IP, the agents and the cluster's webhooks to the other cluster";
+        problems.push(Cause::new(CauseCode::ClusterUnclaimed, "cluster/restore", why, None));
     }
     for (code, check) in CHECKS {
         // A node that is cut off from the others has outdated facts.
@@ -59,6 +65,11 @@ fn overdue_backup(archive: &ArchiveDetails) -> Option<String> {
 fn backups_from_future(archive: &ArchiveDetails) -> Option<String> {
     let ids = &archive.backup.from_future;
     (!ids.is_empty()).then(|| format!("backups are dated in the future: {}", ids.join(", ")))
+}
+
+fn unreadable_backups(archive: &ArchiveDetails) -> Option<String> {
+    let ids = &archive.backup.unreadable;
+    (!ids.is_empty()).then(|| format!("backups are damaged, incomplete or in cold storage: {}", ids.join(", ")))
 }
 
 fn late_recovery_point(archive: &ArchiveDetails) -> Option<String> {

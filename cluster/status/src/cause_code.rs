@@ -138,6 +138,9 @@ cause_codes! {
         "The database is an earlier state of this cluster's. The cluster rejects changes, and deletes nothing.",
         "Connect the current database. If the restore was deliberate, review its effects with \
          `conclave database accept`, and then add `--confirm`.";
+    DatabaseDiffers = "database_differs", Error,
+        "A node refuses its external database, because it is on another server than most nodes use.",
+        "Give all nodes the same `external_database`, and check that its host name resolves equally on them.";
     DatabaseUnreachable = "database_unreachable", Error,
         "A node cannot query the primary.",
         "If other nodes can, allow TCP port 15432 from this node to the primary. They take over its executions in \
@@ -296,6 +299,9 @@ cause_codes! {
         "Review the work in `conclave backup hold list`. Then run `conclave backup hold release --all`, or \
          `conclave backup claim` if the backups' owner is permanently gone. For a database that went back, run \
          `conclave database accept`.";
+    ClusterUnclaimed = "cluster_unclaimed", Warning,
+        "Another cluster may be the production one, so this one serves no virtual IP, agents or webhooks.",
+        "Do nothing in a rehearsal. If the other cluster is permanently gone, run `conclave backup claim`.";
     FrequentElections = "frequent_elections", Warning,
         "Running leaders were replaced at least five times in five minutes.",
         "Check `conclave_threads_starved_total` and the round-trip time. Add CPU cores, or raise `timeout_scale`.";
@@ -321,6 +327,9 @@ cause_codes! {
         "Statements of the managers have waited for a database lock for more than 5 s.",
         "End the transaction that holds the lock. Its user can do so with `pg_terminate_backend`. \
          `conclave database login remove` closes all sessions of a user, but also deletes that user.";
+    AuthorityRenewed = "authority_renewed", Warning,
+        "The cluster has renewed its CA, and the clients' copies of the previous certificate expire.",
+        "Give all clients the new `ca.pem`, and run `conclave cluster certificates confirm-renewal`.";
     OperatorCertificateExpiring = "operator_certificate_expiring", Warning,
         "The certificate in a node's `tls.certificate_file` expires soon.",
         "Run `conclave cluster certificates install` with a new certificate, or replace the files that the node's \
@@ -338,6 +347,10 @@ cause_codes! {
         "A backup is dated in the future, because a clock was ahead.",
         "Check the clocks, and run `conclave backup create`. The warning ends when `conclave backup prune` or the \
          schedule removes the misdated backup.";
+    BackupUnreadable = "backup_unreadable", Warning,
+        "A kept backup is damaged, lacks an object, or is in cold storage.",
+        "Correct the bucket's lifecycle rules, and run `conclave backup create`. The warning ends when \
+         `conclave backup prune` or the schedule removes that backup.";
     FailoverPaused = "failover_paused", Warning,
         "An operator has paused automatic failover.",
         "Run `conclave cluster failover resume`.";

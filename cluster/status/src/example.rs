@@ -93,6 +93,7 @@ pub fn assessed(size: u64, change: impl FnOnce(&mut ClusterStatus, &mut Assessme
         failure_tolerance: 0,
         failover_paused: false,
         held: false,
+        unclaimed: false,
         recovery_point: None,
         upgrade: Some(crate::UpgradeStatus {
             cluster_version: 5,

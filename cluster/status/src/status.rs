@@ -120,6 +120,9 @@ pub struct ClusterStatus {
     /// Whether the cluster was restored from another cluster's backups, and starts nothing automatically.
     #[serde(default)]
     pub held: bool,
+    /// Whether the cluster leaves the backups, the virtual IP, the agents and the webhooks to another one.
+    #[serde(default)]
+    pub unclaimed: bool,
     /// The latest time to which the database, the files and the keys can all be restored from the backups.
     #[serde(default)]
     pub recovery_point: Option<jiff::Timestamp>,

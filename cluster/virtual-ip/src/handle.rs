@@ -110,7 +110,7 @@ pub(crate) struct Placement {
 impl Placement {
     pub(crate) fn of(state: &ClusterState) -> Result<Self, SettingError> {
         // A restored copy has the settings of the original cluster, which may still be running.
-        let Some(address) = state.virtual_ip()?.filter(|_| !state.is_held()) else {
+        let Some(address) = state.virtual_ip()?.filter(|_| state.acts_as_production()) else {
             return Ok(Self::default());
         };
         Ok(Self {

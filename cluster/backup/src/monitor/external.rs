@@ -28,7 +28,8 @@ impl Monitor {
             }
         }
         let contents = repository.base_backups(system_id).await?;
-        self.status.send_replace(self.describe(&contents));
+        let status = self.describe(&repository, &contents).await;
+        self.status.send_replace(status);
         let Some(time) = archived.complete_at else {
             term.listed = Some((Instant::now(), None));
             return Ok(());

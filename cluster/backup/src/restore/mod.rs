@@ -14,9 +14,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use conclave_cluster_state::database::Lsn;
+use conclave_postgres::Launcher;
+use conclave_runtime::account::Account;
 
 use crate::create::verify;
-use crate::programs::Programs;
 use crate::{BackupError, pack};
 pub use server::RecoveredServer;
 pub use source::RestoreSource;
@@ -44,7 +45,7 @@ pub type ProgressFn = dyn Fn(RestoreProgress) + Send + Sync;
 #[derive(Clone)]
 pub struct RestoreOptions {
     /// The programs of the backup's PostgreSQL version.
-    pub programs: Programs,
+    pub programs: Launcher,
     /// Dedicated working directory, which is emptied first.
     pub work: PathBuf,
     /// Directory for the temporary server's socket. Only the server's account may have access to it.
@@ -91,9 +92,21 @@ pub async fn recover(source: &RestoreSource, options: &RestoreOptions) -> Result
     let needed = source.manifest.bytes + WORKING_BYTES + options.reserved_bytes;
     check_space(work, needed, "restoring the database")?;
     pack::download(&source.repository, &source.manifest, &data, &*options.report).await?;
-    options.programs.chown_recursive(work)?;
+    chown_recursive(&options.programs.account, work)?;
     verify(&options.programs, work, &data).await?;
     RecoveredServer::start(source, options, data).await
+}
+
+fn chown_recursive(account: &Account, path: &Path) -> Result<(), BackupError> {
+    account.chown(path)?;
+    let is_dir = path.symlink_metadata().is_ok_and(|meta| meta.is_dir());
+    if !is_dir {
+        return Ok(());
+    }
+    for entry in std::fs::read_dir(path).map_err(BackupError::file("list", path))? {
+        chown_recursive(account, &entry.map_err(BackupError::file("list", path))?.path())?;
+    }
+    Ok(())
 }
 
 /// Checks that the disk of a directory has enough free space.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use conclave_postgres::{ControlData, DatabaseError, output_tail, run_program};
 use conclave_runtime::Tasks;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -14,9 +15,8 @@ use tokio_postgres::{Client, NoTls};
 use super::wal_feed::{RESTORE_COMMAND, WalFeed};
 use super::{RestoreOptions, RestoreProgress, RestoreSource, RestoredDatabase, remove_if_present};
 use crate::BackupError;
-use crate::create::write_private;
+use crate::create::{STALL_TIMEOUT, write_private};
 use crate::plan::Target;
-use crate::programs::{control_value, run, tail};
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -24,15 +24,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Port of the temporary server. It only forms part of the socket's name.
 const PORT: u16 = 5432;
-/// Settings that must be at least as high during recovery as on the original primary, with their `pg_controldata`
-/// labels.
-const MINIMUM_SETTINGS: [(&str, &str); 5] = [
-    ("max_connections", "max_connections setting"),
-    ("max_worker_processes", "max_worker_processes setting"),
-    ("max_wal_senders", "max_wal_senders setting"),
-    ("max_prepared_transactions", "max_prepared_xacts setting"),
-    ("max_locks_per_transaction", "max_locks_per_xact setting"),
-];
 
 /// A server that has finished its recovery. It must be stopped with [`Self::finish`].
 pub struct RecoveredServer {
@@ -48,9 +39,9 @@ impl RecoveredServer {
         options: &RestoreOptions,
         data: PathBuf,
     ) -> Result<Self, BackupError> {
-        let control = control_data(&data, options).await?;
+        let control = options.programs.control_data(&data).await?;
         configure(&data, &control, source, options)?;
-        let may_prepare = control_value(&control, "max_prepared_xacts setting") != Some("0");
+        let may_prepare = control.limits["max_prepared_transactions"] > 0;
         let mut feed = WalFeed::new(source, options, &data, !may_prepare);
         let mut process = spawn(&data, options)?;
         let no_pipes = || BackupError::other("the server has no pipes");
@@ -105,31 +96,29 @@ impl RecoveredServer {
     pub async fn finish(mut self) -> Result<RestoredDatabase, BackupError> {
         stop(&mut self.process, Signal::SIGINT).await?;
         let options = &self.options;
-        let control = control_data(&self.restored.data, options).await?;
-        let state = control_value(&control, "Database cluster state");
-        if state != Some("shut down") {
+        let control = options.programs.control_data(&self.restored.data).await?;
+        if !control.is_shut_down() {
             return Err(BackupError::Damaged {
                 what: "the restored database".into(),
-                reason: format!("it was left {}", state.unwrap_or("in an unknown state")),
+                reason: format!("it was left {}", control.state),
             });
         }
-        if control_value(&control, "Data page checksum version") != Some("0") {
+        if control.has_checksums {
             (options.report)(RestoreProgress::Checking);
             let mut command = options.programs.command("pg_checksums", &options.work);
             command.args(["--check", "--pgdata"]).arg(&self.restored.data);
-            run("pg_checksums", command, RECOVERY_TIMEOUT).await?;
+            run_program("pg_checksums", command, STALL_TIMEOUT).await?;
         }
         Ok(self.restored)
     }
 }
 
-async fn control_data(data: &Path, options: &RestoreOptions) -> Result<String, BackupError> {
-    let mut command = options.programs.command("pg_controldata", &options.work);
-    command.arg(data);
-    run("pg_controldata", command, PROBE_TIMEOUT).await
-}
-
-fn configure(data: &Path, control: &str, source: &RestoreSource, options: &RestoreOptions) -> Result<(), BackupError> {
+fn configure(
+    data: &Path,
+    control: &ControlData,
+    source: &RestoreSource,
+    options: &RestoreOptions,
+) -> Result<(), BackupError> {
     let target = match source.target {
         Target::Latest => String::new(),
         // PostgreSQL reads this file before it loads time zone names, and it would treat `Z` as one.
@@ -139,10 +128,8 @@ fn configure(data: &Path, control: &str, source: &RestoreSource, options: &Resto
         ),
         Target::Lsn(lsn) => format!("recovery_target_lsn = '{lsn}'\n"),
     };
-    let minimum_settings: String = MINIMUM_SETTINGS
-        .iter()
-        .filter_map(|(name, key)| Some(format!("{name} = {}\n", control_value(control, key)?)))
-        .collect();
+    let limits = control.limits.iter();
+    let minimum_settings: String = limits.map(|(name, value)| format!("{name} = {value}\n")).collect();
     let text = format!(
         "listen_addresses = ''\nunix_socket_directories = '{socket_dir}'\nunix_socket_permissions = 0700\n\
          port = {PORT}\n\
@@ -185,10 +172,12 @@ fn spawn(data: &Path, options: &RestoreOptions) -> Result<Child, BackupError> {
         .arg(data)
         .args(["-c", "fsync=off", "-c", "wal_recycle=off"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(output);
-    command.spawn().map_err(|error| BackupError::Program {
-        program: "postgres",
-        output: error.to_string(),
-    })
+    command.spawn().map_err(|error| server_failure(error.to_string()))
+}
+
+fn server_failure(output: String) -> BackupError {
+    let program = "postgres";
+    DatabaseError::Program { program, output }.into()
 }
 
 async fn stop(server: &mut Child, signal: Signal) -> Result<(), BackupError> {
@@ -211,14 +200,11 @@ async fn wait_recovered(
 ) -> Result<Client, BackupError> {
     loop {
         if let Ok(Some(status)) = server.try_wait() {
-            let output = tail(&std::fs::read(log_file(options)).unwrap_or_default());
+            let output = output_tail(&std::fs::read(log_file(options)).unwrap_or_default());
             if output.contains("before configured recovery target was reached") {
                 return Err(target_not_reached(source, &output));
             }
-            return Err(BackupError::Program {
-                program: "postgres",
-                output: format!("{status}: {output}"),
-            });
+            return Err(server_failure(format!("{status}: {output}")));
         }
         if let Ok(client) = connect(options, "postgres").await {
             return Ok(client);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use conclave_cluster_state::database::Lsn;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, progress};
-use conclave_status::details::StateArchiveDetails;
+use conclave_status::details::{StateArchiveDetails, WalArchiveDetails};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
@@ -50,6 +50,7 @@ impl StateArchiver {
         options: &ArchiveOptions,
         target: CheckedTarget,
         backups: watch::Receiver<BackupStatus>,
+        wal: watch::Receiver<WalArchiveDetails>,
         is_stopping: watch::Receiver<bool>,
         tasks: &Tasks,
     ) -> Self {
@@ -64,6 +65,7 @@ impl StateArchiver {
             options: options.clone(),
             target,
             backups,
+            wal,
             flush_target,
             is_stopping,
             status,
@@ -179,7 +181,7 @@ impl Work for StateArchiverJob {
         }
         match result {
             // A restored copy waits for its claim, which has its own cause in the status.
-            Err(BackupError::Claimed { .. }) => Ok(Round::Done),
+            Err(error) if error.awaits_claim() => Ok(Round::Done),
             other => Ok(other?),
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use conclave_cluster_state::database::Lsn;
 use conclave_runtime::clock;
 use conclave_runtime::job::{self, Round};
+use conclave_status::details::WalArchiveDetails;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -34,6 +35,7 @@ pub(super) struct ArchiverContext {
     pub(super) options: ArchiveOptions,
     pub(super) target: CheckedTarget,
     pub(super) backups: watch::Receiver<BackupStatus>,
+    pub(super) wal: watch::Receiver<WalArchiveDetails>,
     pub(super) flush_target: watch::Sender<Lsn>,
     pub(super) is_stopping: watch::Receiver<bool>,
     pub(super) status: watch::Sender<StateStatus>,
@@ -48,6 +50,7 @@ pub(super) struct Backlog {
     queue: watch::Sender<Queue>,
     queue_changes: watch::Receiver<Queue>,
     open_writer: Option<OpenWriter>,
+    awaits_archive: bool,
     /// The ID of the newest backup after which a full record was written.
     newest_backup: Option<String>,
     /// The ID of the oldest backup at the last successful pruning.
@@ -80,6 +83,7 @@ impl Backlog {
             queue_changes: queue.subscribe(),
             queue,
             open_writer: None,
+            awaits_archive: false,
             newest_backup: None,
             pruned_for: None,
             prune_failed_at: None,
@@ -91,16 +95,27 @@ impl Backlog {
     pub(super) async fn changed(&mut self) {
         if self.open_writer.is_some() {
             job::changed(&mut self.queue_changes).await;
+        } else if self.awaits_archive {
+            job::changed(&mut self.context.wal).await;
         } else {
             self.context.target.changed().await;
         }
     }
 
+    /// Returns whether the WAL archiver has compared the target with this timeline.
+    fn is_archive_open(&mut self) -> bool {
+        let wal = self.context.wal.borrow_and_update();
+        self.context.options.database.is_external() || wal.active && wal.timeline == self.timeline
+    }
+
     /// Performs the steps that are due. An error, or a change of the target or its passphrase, closes the writer.
     pub(super) async fn archive(&mut self) -> Result<Round, BackupError> {
         self.clean_up_if_requested().await?;
+        self.awaits_archive = !self.is_archive_open();
         let mut open = match self.open_writer.take() {
             Some(open) => open,
+            // The WAL archiver reports the reason.
+            None if self.awaits_archive => return Ok(Round::Done),
             None => self.new_writer().await?,
         };
         let result = self.run_due_steps(&mut open).await;

@@ -75,6 +75,11 @@ fn object(system_id: &str, name: ChunkName) -> String {
     format!("{system_id}/chunks/{}/{name}", &name[..2])
 }
 
+async fn compress(name: &str, content: Bytes) -> Result<Bytes, BackupError> {
+    let compressed = run_blocking(move || gzip(&content)).await;
+    Ok(compressed.map_err(BackupError::file("compress", name))?.into())
+}
+
 impl BackupRepository {
     pub(super) fn chunk_name(&self, hash: ContentHash) -> ChunkName {
         ChunkName(self.key().map_or(hash, |key| key.chunk_name(hash)))
@@ -101,15 +106,27 @@ impl BackupRepository {
         content: Bytes,
     ) -> Result<(), BackupError> {
         let name = object(system_id, self.chunk_name(hash));
-        let compressed = run_blocking(move || gzip(&content))
-            .await
-            .map_err(BackupError::file("compress", &name))?;
-        let compressed = Bytes::from(compressed);
+        let compressed = compress(&name, content).await?;
         if self.put_if_absent(&name, compressed.clone()).await? || self.chunk(system_id, hash).await?.is_some() {
             return Ok(());
         }
         tracing::warn!(object = name, "a chunk in the backup target is damaged; replacing it");
         self.put_overwrite(&name, compressed).await
+    }
+
+    /// Stores a chunk again, so that its object is new.
+    pub(super) async fn renew_chunk(
+        &self,
+        system_id: &str,
+        hash: ContentHash,
+        content: Bytes,
+    ) -> Result<(), BackupError> {
+        let name = object(system_id, self.chunk_name(hash));
+        self.put_overwrite(&name, compress(&name, content).await?).await
+    }
+
+    pub(super) async fn is_chunk_cold(&self, system_id: &str, name: ChunkName) -> bool {
+        self.is_cold(&object(system_id, name)).await
     }
 
     /// Returns a chunk, or `None` if it is missing or damaged.

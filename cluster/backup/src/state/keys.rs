@@ -74,6 +74,10 @@ pub(super) async fn objects(repository: &BackupRepository, system_id: &str) -> R
     Ok(names)
 }
 
+pub(crate) async fn newest_keys(repository: &BackupRepository, system_id: &str) -> Result<Option<String>, BackupError> {
+    Ok(objects(repository, system_id).await?.pop())
+}
+
 fn object(system_id: &str, (timeline, number): (u32, u64)) -> String {
     format!("{system_id}/keys/{timeline:08X}-{number:012}")
 }

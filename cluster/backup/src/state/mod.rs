@@ -20,6 +20,7 @@ mod writer;
 
 pub(crate) use archiver::{StateArchiver, StateStatus};
 pub use external::{ArchiveEnd, FilesAtTime, archive_end, files_at};
+pub(crate) use keys::newest_keys;
 pub use keys::{ArchivedKeys, has_keys, read_keys, read_keys_until};
 pub(crate) use repair::TargetChunks;
 pub use repair::{ArchivedChunks, FileVerifier, incomplete_backup, latest_files};

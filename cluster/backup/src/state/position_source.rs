@@ -11,7 +11,7 @@ use tokio_postgres::Client;
 
 use super::external::NO_TIMELINE;
 use super::record::Position;
-use crate::session::{commit_marker, connect, parse_lsn, query};
+use crate::session::{commit_marker, connect, flush_position, system_id_and_timeline};
 use crate::{ArchivedDatabase, BackupError};
 
 #[derive(Clone)]
@@ -32,14 +32,7 @@ impl PositionSource {
 
     pub(super) async fn system_id_and_timeline(&self) -> Result<(String, u32), BackupError> {
         match self {
-            Self::Wal(client) => {
-                let sql = "SELECT system_identifier::text,
-                        ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int
-                    FROM pg_control_system()";
-                let row = query("inspect the WAL", client.query_one(sql, &[])).await?;
-                let timeline: i32 = row.get(1);
-                Ok((row.get(0), timeline.unsigned_abs()))
-            }
+            Self::Wal(client) => system_id_and_timeline(client).await,
             Self::Marker(state) => {
                 let system_id = state.borrow().archive_id(true);
                 let system_id = system_id.ok_or_else(|| BackupError::other("the cluster is not initialized yet"))?;
@@ -50,11 +43,7 @@ impl PositionSource {
 
     pub(super) async fn position(&self) -> Result<Position, BackupError> {
         let lsn = match self {
-            Self::Wal(client) => {
-                let reading = client.query_typed("SELECT pg_current_wal_flush_lsn()::text", &[]);
-                let rows = query("read the current WAL position", reading).await?;
-                parse_lsn(rows.first().map_or("", |row| row.get(0)))?
-            }
+            Self::Wal(client) => flush_position(client).await?,
             Self::Marker(state) => Lsn(state.borrow().setting_or_default(&BACKUP_MARKER)),
         };
         Ok(Position {

@@ -97,7 +97,7 @@ impl Pruner<'_> {
 
     /// Removes all keys, and all WAL except that of the primary's timeline from `first_kept` on.
     pub(super) async fn remove_wal_and_keys(self, timeline: u32, first_kept: Lsn) -> Result<(), BackupError> {
-        let contents = self.repository.contents(self.system_id).await?;
+        let contents = self.repository.listing(self.system_id).await?;
         for segment in contents.inventory.segments {
             if segment.timeline < timeline || segment.end() <= first_kept {
                 self.repository.remove_segment(self.system_id, segment).await?;

@@ -28,7 +28,8 @@ pub struct FileVerifier {
 }
 
 impl FileVerifier {
-    /// Reads the contents of `files` back, replaces damaged chunks from `cluster`, and marks the backup as verified.
+    /// Reads the contents of `files` back, replaces damaged and old chunks from `cluster`, and
+    /// marks the backup as verified.
     ///
     /// # Errors
     /// Fails if the target cannot be read or repaired, or if the cluster lacks a damaged chunk too.
@@ -46,9 +47,16 @@ impl FileVerifier {
             listed: repository.chunk_stamps(&backup.system_id).await?,
             verified_before: &self.verified,
             verified: Mutex::default(),
+            renewal_cutoff: repository.renewal_cutoff(backup).await?,
+            renewal_error: Mutex::default(),
         };
         let lost = walk(files, &read_back).await?;
+        let renewal_error = read_back.renewal_error.into_inner();
         self.verified = read_back.verified.into_inner();
+        // The backup is intact all the same, and a target that forbids overwriting must still be usable.
+        if let Some(error) = renewal_error.or(repository.renew_shared_objects(backup).await.err()) {
+            tracing::warn!(%error, "failed to rewrite old objects in the backup target; lifecycle rules may reach them");
+        }
         if !lost.is_empty() {
             let paths: Vec<String> = lost.iter().map(ToString::to_string).collect();
             return Err(incomplete_backup(backup, &summarize_files(&paths)));
@@ -99,12 +107,16 @@ async fn read_latest_files(
     let Some((timeline, end)) = archived_until(repository, system_id).await? else {
         return Ok(None);
     };
-    let inventory = repository.contents(system_id).await?.inventory;
+    let inventory = repository.listing_with_histories(system_id).await?.inventory;
     let latest = RestorePoint {
         lsn: Lsn(u64::MAX),
         time: None,
     };
-    let state = state_at(repository, &inventory, system_id, timeline, latest).await?;
+    let state = match state_at(repository, &inventory, system_id, timeline, latest).await {
+        // The full record that follows the new backup replaces an unreadable one.
+        Err(BackupError::Damaged { .. }) => None,
+        state => state?,
+    };
     let complete = state.filter(|state| state.ends_early_at.is_none_or(|reached| reached >= end));
     Ok(complete.map(|state| state.snapshot.files().collect()))
 }
@@ -116,6 +128,24 @@ struct ReadBack<'a> {
     listed: HashMap<ChunkName, ObjectStamp>,
     verified_before: &'a HashMap<ChunkName, ObjectStamp>,
     verified: Mutex<HashMap<ChunkName, ObjectStamp>>,
+    renewal_cutoff: Option<jiff::Timestamp>,
+    renewal_error: Mutex<Option<BackupError>>,
+}
+
+impl ReadBack<'_> {
+    /// Rewrites a chunk if it is old. Returns whether it tried to.
+    async fn renew(&self, hash: ContentHash, modified: jiff::Timestamp) -> Result<bool, BackupError> {
+        if Some(modified) >= self.renewal_cutoff || self.renewal_error.lock().is_some() {
+            return Ok(false);
+        }
+        let Some(content) = self.cluster.chunk(hash).await? else {
+            return Ok(false);
+        };
+        if let Err(error) = self.repository.renew_chunk(self.system_id, hash, content).await {
+            *self.renewal_error.lock() = Some(error);
+        }
+        Ok(true)
+    }
 }
 
 impl Visitor for ReadBack<'_> {
@@ -123,8 +153,12 @@ impl Visitor for ReadBack<'_> {
         Box::pin(async move {
             let name = self.repository.chunk_name(hash);
             let stamp = self.listed.get(&name);
-            let is_unchanged = stamp.is_some() && stamp == self.verified_before.get(&name);
-            let archived = if is_unchanged && !is_list {
+            let is_unchanged = match stamp {
+                Some((_, modified)) => !self.renew(hash, *modified).await? && stamp == self.verified_before.get(&name),
+                None => false,
+            };
+            // The listing does not show that a lifecycle rule has moved an object.
+            let archived = if is_unchanged && !is_list && !self.repository.is_chunk_cold(self.system_id, name).await {
                 Some(Bytes::new())
             } else {
                 self.repository.chunk(self.system_id, hash).await?

@@ -121,8 +121,8 @@ impl Writer {
         self.put(true, until, vec![Change { until, ..change }]).await
     }
 
-    /// Fails if keys or records that a restore of the latest state needs have disappeared. The next writer then
-    /// archives them again.
+    /// Fails if keys, records or chunks have disappeared. The next writer then archives those again that a restore of
+    /// the latest state needs.
     pub(super) async fn check_archived(&self) -> Result<(), BackupError> {
         let mut records = self.repository.records(&self.system_id).await?;
         let is_superseded = records.last().is_some_and(|name| name.timeline > self.timeline);
@@ -132,12 +132,26 @@ impl Writer {
         let needed = self.since_full + 1;
         let first = self.next_number.saturating_sub(needed as u64);
         records.retain(|name| name.timeline == self.timeline && name.number >= first);
-        let lacks_keys = self.has_keys() && !keys::has_keys(&self.repository, &self.system_id).await?;
-        if records.len() < needed || lacks_keys {
-            let reason = "archived keys or records of files have been deleted from the backup target";
+        if records.len() < needed || self.lacks_keys().await? || self.lacks_chunks().await? {
+            let reason = "archived keys, files or records of files have been deleted from the backup target";
             return Err(BackupError::Other(reason.into()));
         }
         Ok(())
+    }
+
+    async fn lacks_keys(&self) -> Result<bool, BackupError> {
+        if !self.has_keys() {
+            return Ok(false);
+        }
+        Ok(match keys::newest_keys(&self.repository, &self.system_id).await? {
+            Some(name) => self.repository.is_cold(&name).await,
+            None => true,
+        })
+    }
+
+    async fn lacks_chunks(&self) -> Result<bool, BackupError> {
+        let stored = self.repository.chunks(&self.system_id).await?;
+        Ok(!lock(&self.chunks).is_subset(&stored))
     }
 
     /// Retries the contents that could not be archived.

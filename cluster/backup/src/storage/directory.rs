@@ -103,6 +103,10 @@ impl Store for DirectoryStore {
             .await
     }
 
+    async fn is_cold(&self, _: &str) -> bool {
+        false
+    }
+
     async fn remove(&self, name: &str) -> Result<(), StoreError> {
         let remove = |path: &Path, call: &DetachedCall| call.checkpoint().and_then(|()| std::fs::remove_file(path));
         self.if_present(name, remove).await

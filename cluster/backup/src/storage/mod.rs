@@ -24,6 +24,11 @@ const MIN_BYTES_PER_SECOND: u64 = 8 << 10;
 
 pub(crate) type StoreError = Box<dyn std::error::Error + Send + Sync>;
 
+/// The error for an object that the store lists, but returns only after an operator has requested it.
+#[derive(Debug, thiserror::Error)]
+#[error("it is in cold storage, probably through a lifecycle rule, and must be restored in the bucket first")]
+struct InColdStorage;
+
 /// An entry of a listing.
 pub(crate) struct Object {
     /// The name, relative to the listed directory.
@@ -39,6 +44,8 @@ trait Store: std::fmt::Debug + Send + Sync {
     async fn create(&self, name: &str, content: Bytes) -> Result<bool, StoreError>;
     async fn overwrite(&self, name: &str, content: Bytes) -> Result<(), StoreError>;
     async fn get(&self, name: &str) -> Result<Option<Bytes>, StoreError>;
+    /// Returns whether reading an object would fail with [`InColdStorage`]. This transfers at most one byte.
+    async fn is_cold(&self, name: &str) -> bool;
     /// Removes an object if it exists.
     async fn remove(&self, name: &str) -> Result<(), StoreError>;
     /// Removes a directory with everything in it.
@@ -134,8 +141,19 @@ impl Storage {
         written.map_err(self.failed("write", name))
     }
 
+    /// Reads an object. One in cold storage counts as damaged, so that it is replaced or skipped in the same way.
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
-        self.store.get(name).await.map_err(self.failed("read", name))
+        match self.store.get(name).await {
+            Err(error) if error.is::<InColdStorage>() => Err(BackupError::Damaged {
+                what: name.to_owned(),
+                reason: error.to_string(),
+            }),
+            read => read.map_err(self.failed("read", name)),
+        }
+    }
+
+    pub(crate) async fn is_cold(&self, name: &str) -> bool {
+        self.store.is_cold(name).await
     }
 
     pub(crate) async fn remove(&self, name: &str) -> Result<(), BackupError> {

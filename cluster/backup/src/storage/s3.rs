@@ -13,7 +13,7 @@ use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 
 use super::s3_http::Connector;
-use super::{Object, Store, StoreError, is_system_id, s3_credentials};
+use super::{InColdStorage, Object, Store, StoreError, is_system_id, s3_credentials};
 
 /// A request is not retried after this time. It allows for an upload that failed near its end on a slow link.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -28,6 +28,11 @@ pub(super) fn retries() -> RetryConfig {
         retry_timeout: RETRY_TIMEOUT,
         ..RetryConfig::default()
     }
+}
+
+/// The client passes S3's error code on only within its message.
+fn reports_cold_storage(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::PermissionDenied { .. }) && error.to_string().contains("InvalidObjectState")
 }
 
 pub(super) struct S3Store {
@@ -113,8 +118,15 @@ impl Store for S3Store {
         let read = async { self.bucket.get(&self.path(name)).await?.bytes().await };
         match read.await {
             Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) if reports_cold_storage(&error) => Err(InColdStorage.into()),
             read => Ok(Some(read?)),
         }
+    }
+
+    async fn is_cold(&self, name: &str) -> bool {
+        // Any other error also fails the caller's next request, or only shows that the store ignores ranges.
+        let read = self.bucket.get_range(&self.path(name), 0..1).await;
+        read.is_err_and(|error| reports_cold_storage(&error))
     }
 
     async fn remove(&self, name: &str) -> Result<(), StoreError> {

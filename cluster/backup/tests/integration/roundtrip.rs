@@ -9,19 +9,20 @@ use bytes::Bytes;
 use conclave_backup::plan::Target;
 use conclave_backup::wal::{Segment, SegmentSize};
 use conclave_backup::{
-    BackupError, BackupRepository, CreateOptions, Manifest, Programs, RestoreOptions, RestoreSource, UnusableReason,
-    create, prune, recover,
+    BackupError, BackupRepository, CreateOptions, Manifest, RestoreOptions, RestoreSource, UnusableReason, create,
+    prune, recover,
 };
 use conclave_cluster_state::database::Lsn;
 use conclave_config::BackupSection;
+use conclave_postgres::Launcher;
 use conclave_runtime::account::Account;
 use conclave_testkit::{TestPostgres, wait_until};
 use tokio_postgres::{Client, NoTls};
 
 use crate::{adopt, directory_section, temp_dir, tree};
 
-fn programs() -> Programs {
-    Programs {
+fn programs() -> Launcher {
+    Launcher {
         bin: TestPostgres::bin_dir(),
         account: Account::for_children("postgres").unwrap(),
     }

@@ -23,6 +23,8 @@ struct Store {
     conditional_status: Option<StatusCode>,
     /// Whether a listing has all objects. By default, it is empty.
     can_list: bool,
+    /// The error code with which reads are denied.
+    denial: Option<&'static str>,
     objects: BTreeMap<String, Bytes>,
     last_headers: HeaderMap,
     /// The path and the headers of each successful write.
@@ -70,6 +72,10 @@ async fn respond(
             (StatusCode::OK, Bytes::new())
         }
         _ if uri.query().is_some() => (StatusCode::OK, store.listing().into()),
+        _ if store.denial.is_some() => {
+            let error = format!("<Error><Code>{}</Code></Error>", store.denial.unwrap());
+            (StatusCode::FORBIDDEN, error.into())
+        }
         _ => match store.objects.get(uri.path()) {
             Some(content) => (StatusCode::OK, content.clone()),
             None => (StatusCode::NOT_FOUND, Bytes::new()),
@@ -205,4 +211,19 @@ async fn writes_have_the_encryption_headers_and_objects_are_deleted_singly() {
         assert!(headers["user-agent"].as_bytes().starts_with(b"conclave/"));
     }
     assert!(store.objects.is_empty(), "{:?}", store.objects);
+}
+
+#[tokio::test]
+async fn an_object_in_cold_storage_counts_as_damaged_but_a_denied_one_does_not() {
+    let mock = Mock::start().await;
+    let repository = BackupTarget::new(&mock.section).unwrap().open().await.unwrap();
+    for (code, is_damaged) in [("InvalidObjectState", true), ("AccessDenied", false)] {
+        mock.store.lock().denial = Some(code);
+        let error = repository.owner("7").await.unwrap_err();
+        assert_eq!(
+            matches!(error, conclave_backup::BackupError::Damaged { .. }),
+            is_damaged,
+            "{error}"
+        );
+    }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::DatabaseError;
+use crate::{DatabaseError, output_tail, server_inquiry};
 
 /// Where Debian's packages install PostgreSQL, with one directory per major version.
 const ROOT: &str = "/usr/lib/postgresql";
@@ -108,19 +108,36 @@ fn other_distributions(root: &Path) -> BTreeMap<u32, PathBuf> {
         .collect()
 }
 
-/// Returns the major version of the binaries in a directory, parsed from `postgres (PostgreSQL) 17.2 (Debian …)`.
+/// The version of an installation.
+pub struct ProgramVersion {
+    pub major: u32,
+    /// The program's own description, such as `postgres (PostgreSQL) 17.2 (Debian …)`.
+    pub description: String,
+}
+
+impl ProgramVersion {
+    /// Asks the server's program in a directory for its version.
+    ///
+    /// # Errors
+    /// Fails if the program does not run, or names no version.
+    pub fn of(bin: &Path) -> Result<Self, DatabaseError> {
+        let output = server_inquiry(bin).arg("--version").output();
+        let output = output.map_err(DatabaseError::file("run", bin.join("postgres")))?;
+        let description = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        let version = description.split_whitespace().nth(2).unwrap_or_default();
+        let digits = version.split(|character: char| !character.is_ascii_digit()).next();
+        match digits.and_then(|digits| digits.parse().ok()) {
+            Some(major) => Ok(Self { major, description }),
+            None => Err(DatabaseError::Program {
+                program: "postgres --version",
+                output: format!("{}: {}", output.status, output_tail(&output.stderr)),
+            }),
+        }
+    }
+}
+
 fn version_in(bin: &Path) -> Option<u32> {
-    let output = std::process::Command::new(bin.join("postgres"))
-        .arg("--version")
-        .output()
-        .ok()?;
-    let output = String::from_utf8(output.stdout).ok()?;
-    let version = output.split_whitespace().nth(2)?;
-    version
-        .split(|character: char| !character.is_ascii_digit())
-        .next()?
-        .parse()
-        .ok()
+    ProgramVersion::of(bin).ok().map(|version| version.major)
 }
 
 /// Returns the major version of a data directory.

@@ -30,6 +30,7 @@ mod stream_check;
 mod task;
 mod timelines;
 mod upgrade;
+mod vacuum;
 pub(crate) mod wal_comparison;
 mod wal_switch;
 
@@ -60,7 +61,7 @@ use decide::DriverState;
 pub(crate) use decide::Gates;
 use epoch_promise::{EpochPromise, EpochPromiseFile, Goal};
 use installed::version_of;
-pub use installed::{programs_dir, programs_dir_of};
+pub use installed::{ProgramVersion, programs_dir, programs_dir_of};
 use integrity::Integrity;
 pub(crate) use layout::{LOCAL_PORT, Layout};
 use probe::{Probe, Waits};

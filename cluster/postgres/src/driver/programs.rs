@@ -2,27 +2,23 @@
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use conclave_runtime::Live;
 use conclave_runtime::account::Account;
-use conclave_runtime::process::{Process, Signal, detached_command, kill_all};
+use conclave_runtime::process::{Process, Signal, kill_all};
 use conclave_types::Credential;
 use tokio::process::Command;
 
 use super::kept_data;
 use super::layout::{COPY_PORT, Layout};
 use super::timelines::Timelines;
-use crate::{DatabaseError, SegmentSize};
+use crate::{ControlData, DatabaseError, Launcher, SegmentSize, run_program};
 
 // These timeouts only count the time for which a program makes no progress.
-const CONTROLDATA_TIMEOUT: Duration = Duration::from_secs(5);
 const INITDB_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Amount of a program's output that is included in its error.
-const OUTPUT_TAIL_BYTES: usize = 1500;
 
 pub(crate) struct Programs {
     pub(crate) layout: Layout,
@@ -56,7 +52,7 @@ impl Programs {
             .arg(format!("--wal-segsize={}", segment_size.mebibytes()))
             .args(["--username=conclave", "--auth=scram-sha-256", "--data-checksums"])
             .args(["--encoding=UTF8", "--locale=C.UTF-8"]);
-        let outcome = run("initdb", command, INITDB_TIMEOUT).await;
+        let outcome = run_program("initdb", command, INITDB_TIMEOUT).await;
         std::fs::remove_file(&password_file).map_err(DatabaseError::file("remove", &password_file))?;
         outcome?;
         self.swap_data_dir(&staging, kept_data::reusable_name(&self.layout.base))
@@ -79,7 +75,7 @@ impl Programs {
                 "--no-password",
             ])
             .args(["--wal-method=stream", "--checkpoint=fast"]);
-        run("pg_basebackup", command, COPY_TIMEOUT).await?;
+        run_program("pg_basebackup", command, COPY_TIMEOUT).await?;
         let signal = staging.join("standby.signal");
         std::fs::write(&signal, "").map_err(DatabaseError::file("write", &signal))?;
         self.account.chown(&signal)?;
@@ -107,7 +103,7 @@ impl Programs {
             .arg(&self.layout.data)
             .arg("--source-server")
             .arg(source);
-        run("pg_rewind", command, COPY_TIMEOUT).await?;
+        run_program("pg_rewind", command, COPY_TIMEOUT).await?;
         // Crash recovery wrote a WAL record that no primary has, and nothing was rewound. The source is now on the same
         // timeline, although it was not when the driver queried it.
         if !clean && self.is_shut_down().await? {
@@ -123,8 +119,7 @@ impl Programs {
 
     /// Returns whether the server was shut down cleanly and needs no recovery. A rewound directory needs recovery.
     async fn is_shut_down(&self) -> Result<bool, DatabaseError> {
-        let state = self.control_data("Database cluster state").await?;
-        Ok(matches!(state.as_deref(), Some("shut down" | "shut down in recovery")))
+        Ok(self.control_data().await?.needs_no_recovery())
     }
 
     fn remove_rewind_marker(&self) -> Result<(), DatabaseError> {
@@ -203,9 +198,8 @@ impl Programs {
         let errors = log.try_clone().map_err(DatabaseError::file("share", &path))?;
         self.account.chown(&path)?;
         let program = self.layout.bin().join("postgres");
-        let mut command = detached_command(&program);
+        let mut command = self.launcher(self.layout.bin()).detached_server(&self.layout.base);
         command.arg("-D").arg(&self.layout.data).stdout(log).stderr(errors);
-        self.prepare(&mut command);
         let child = command.spawn().map_err(DatabaseError::file("start", &program))?;
         let server = Process::from_child(&child).map_err(DatabaseError::file("start", &program))?;
         self.wait_for_pid_file(&server).await
@@ -289,19 +283,8 @@ impl Programs {
         self.layout.postmaster()
     }
 
-    /// Returns the value of one line of `pg_controldata` output.
-    pub(crate) async fn control_data(&self, key: &str) -> Result<Option<String>, DatabaseError> {
-        let text = self.control_text().await?;
-        let value = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
-        Ok(value.map(|value| value.trim().to_owned()))
-    }
-
-    /// Returns the output of `pg_controldata`.
-    pub(crate) async fn control_text(&self) -> Result<String, DatabaseError> {
-        let mut command = self.command("pg_controldata");
-        command.arg(&self.layout.data);
-        let output = capture_output("pg_controldata", command, CONTROLDATA_TIMEOUT).await?;
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    pub(crate) async fn control_data(&self) -> Result<ControlData, DatabaseError> {
+        self.launcher(self.layout.bin()).control_data(&self.layout.data).await
     }
 
     pub(crate) fn command(&self, program: &'static str) -> Command {
@@ -309,59 +292,15 @@ impl Programs {
     }
 
     fn command_in(&self, bin: &Path, program: &'static str) -> Command {
-        let mut command = Command::new(bin.join(program));
-        command.kill_on_drop(true);
-        self.prepare(&mut command);
+        let mut command = self.launcher(bin).command(program, &self.layout.base);
+        command.env("PGPASSFILE", self.layout.passfile());
         command
     }
 
-    fn prepare(&self, command: &mut Command) {
-        command
-            .current_dir(&self.layout.base)
-            .env("PGPASSFILE", self.layout.passfile())
-            .env("LC_ALL", "C.UTF-8")
-            .stdin(Stdio::null());
-        self.account.apply(command);
+    fn launcher(&self, bin: &Path) -> Launcher {
+        Launcher {
+            bin: bin.to_owned(),
+            account: self.account.clone(),
+        }
     }
-}
-
-/// Runs a program until it exits, or until it has made no progress for `timeout`.
-async fn capture_output(
-    program: &'static str,
-    mut command: Command,
-    timeout: Duration,
-) -> Result<Output, DatabaseError> {
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let failed = |error: std::io::Error| DatabaseError::Program {
-        program,
-        output: error.to_string(),
-    };
-    let child = command.spawn().map_err(failed)?;
-    let process = Process::from_child(&child).map_err(failed)?;
-    match process.while_progressing(timeout, child.wait_with_output()).await {
-        Ok(output) => output.map_err(failed),
-        Err(stalled) => Err(DatabaseError::Stalled(program, stalled)),
-    }
-}
-
-/// Like [`capture_output`], but fails with the end of the output unless the program succeeds.
-pub(super) async fn run(program: &'static str, command: Command, timeout: Duration) -> Result<(), DatabaseError> {
-    let output = capture_output(program, command, timeout).await?;
-    if output.status.success() {
-        return Ok(());
-    }
-    // `pg_upgrade` reports errors on standard output.
-    let diagnostics = if output.stderr.is_empty() {
-        &output.stdout
-    } else {
-        &output.stderr
-    };
-    let text = String::from_utf8_lossy(diagnostics);
-    let tail = text
-        .char_indices()
-        .rev()
-        .nth(OUTPUT_TAIL_BYTES)
-        .map_or(0, |(index, _)| index);
-    let output = format!("{}: {}", output.status, text[tail..].trim());
-    Err(DatabaseError::Program { program, output })
 }

@@ -1,6 +1,6 @@
 //! Collects the findings for [`super::repair`], and rewinds or replaces a standby's data directory.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ use crate::{DatabaseError, lost_writes};
 const FINDINGS_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(30);
 /// The name under which a rebuild keeps the old data directory, until the next rebuild.
 const KEPT_BY_REBUILD: &str = "data.before-rebuild";
+/// The name of the old data directory between a rewind by copying and its deletion.
+const REWOUND_NAME: &str = "data.rewound";
 /// Interval at which a copy checks that the cluster still works without this standby.
 const SPARE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SPARE_CHECK_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
@@ -180,7 +182,7 @@ impl DriverTask {
         }
     }
 
-    async fn rewind(&self, reason: RepairReason) -> Result<(), DatabaseError> {
+    async fn rewind(&mut self, reason: RepairReason) -> Result<(), DatabaseError> {
         let layout = &self.programs.layout;
         let source = self.query_source(SourceQuery::Measure).await?;
         let mut action = "rewound its database".to_owned();
@@ -194,6 +196,10 @@ impl DriverTask {
             let name = kept.map_err(DatabaseError::file("keep the WAL of", &layout.data))?;
             action = format!("{action}, and keeps the discarded WAL in postgres/{name}");
         }
+        let has_room_for_copy = || require_free_space(&layout.data, "copy", source.table_bytes + SPARE_BYTES).is_ok();
+        if source.is_smaller_than_wal() && has_room_for_copy() {
+            return self.rewind_by_copying(reason, &action).await;
+        }
         rewind::check_room(&layout.data, &source)?;
         self.record_step(StepKind::DatabaseRewound, &action, reason.evidence())?;
         // The crash recovery that `pg_rewind` may run first does not work on a standby.
@@ -205,7 +211,18 @@ impl DriverTask {
         self.programs.rewind().await
     }
 
-    async fn clone_primary(&mut self, reason: RepairReason) -> Result<(), DatabaseError> {
+    /// Has the result of a rewind, but transfers less. The old directory has nothing that a rewind would keep.
+    async fn rewind_by_copying(&mut self, reason: RepairReason, action: &str) -> Result<(), DatabaseError> {
+        let copy = self.copy_primary(reason).await?;
+        self.record_step(StepKind::DatabaseRewound, action, reason.evidence())?;
+        self.programs.swap_data_dir(&copy, REWOUND_NAME)?;
+        // Like a clone, the copy lacks the old WAL in which that position lies.
+        self.driver_state.acknowledged = None;
+        self.programs.reset_staging_dir(REWOUND_NAME).map(drop)
+    }
+
+    /// Copies the primary into a staging directory, and returns that.
+    async fn copy_primary(&self, reason: RepairReason) -> Result<PathBuf, DatabaseError> {
         let copying = async {
             let source = self.query_source(SourceQuery::Describe).await?;
             tracing::info!(reason = reason.evidence(), "cloning the primary");
@@ -224,7 +241,11 @@ impl DriverTask {
         {
             tracing::warn!(%error, "failed to remove an incomplete copy of the database");
         }
-        let copy = copied?;
+        copied
+    }
+
+    async fn clone_primary(&mut self, reason: RepairReason) -> Result<(), DatabaseError> {
+        let copy = self.copy_primary(reason).await?;
         if reason == RepairReason::StartFails {
             kept_data::mark_unstarted_copy(&copy)?;
         }

@@ -106,6 +106,11 @@ impl CopySource {
         numbers().all(|number| number != needed) && numbers().any(|number| number > needed)
     }
 
+    /// Returns whether a copy of the databases is smaller than the WAL, all of which `pg_rewind` would transfer.
+    pub(crate) fn is_smaller_than_wal(&self) -> bool {
+        self.table_bytes < self.segments.len() as u64 * self.segment_size.bytes()
+    }
+
     pub(crate) fn segment_names(&self) -> impl Iterator<Item = String> {
         let name = |(timeline, number): &(u32, u64)| self.segment_size.file_name(*timeline, *number);
         self.segments.iter().map(name)
@@ -516,6 +521,20 @@ impl Session {
             tokio::time::sleep(PROMOTE_POLL_INTERVAL).await;
         }
         Ok(false)
+    }
+
+    /// Vacuums and analyzes the tables above 1 MiB, as gently as autovacuum does.
+    pub(crate) async fn vacuum_large_tables(&self) -> Result<(), DatabaseError> {
+        let sql = "SELECT format('VACUUM (ANALYZE, SKIP_LOCKED, TRUNCATE false) %s', oid::regclass) FROM pg_class
+            WHERE relkind = 'r' AND relpersistence = 'p' AND oid >= 16384 AND pg_total_relation_size(oid) > 1 << 20";
+        let statements = self.client.query(sql, &[]).await;
+        let statements = statements.map_err(DatabaseError::query("find the large tables"))?;
+        let settings = "SET vacuum_cost_delay = 2; SET synchronous_commit = local";
+        self.execute("throttle the vacuum", settings).await?;
+        for statement in statements {
+            self.execute("vacuum a table", statement.get(0)).await?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn checkpoint(&self) -> Result<(), DatabaseError> {

@@ -13,7 +13,7 @@ use super::programs::ShutdownMode;
 use super::server_settings::{self, SyncQuorum};
 use super::task::{DriverTask, MAX_STEP_TIME, STOP_TIMEOUT};
 use crate::DatabaseError;
-use crate::parameters::{Parameters, StartupRole, constrained_names, parse_control_data};
+use crate::parameters::{Parameters, StartupRole, constrained_names};
 
 /// Interval between two checks of the replication lag, or of a standby's replay.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
@@ -68,10 +68,11 @@ impl DriverTask {
 
     /// Writes the settings for a server that is about to start.
     pub(super) async fn write_settings_to_start(&mut self, quorum: &SyncQuorum) -> Result<(), DatabaseError> {
-        let control = if self.programs.layout.has_data() {
-            parse_control_data(&self.programs.control_text().await?)
-        } else {
-            BTreeMap::new()
+        let control = match self.programs.control_data().await {
+            Ok(control) => control.limits,
+            // The control file is missing or damaged. The server's start reports that, which leads to a repair.
+            Err(DatabaseError::Program { .. }) => BTreeMap::new(),
+            Err(error) => return Err(error),
         };
         let parameters = Parameters::from_state(&self.shared.state.borrow());
         self.settings_sync.effective = parameters.effective(self.startup_role(), &control);

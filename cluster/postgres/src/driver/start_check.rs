@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::installed::version_of;
-use super::programs::{Programs, run};
+use super::programs::Programs;
 use super::server_settings;
-use crate::DatabaseError;
+use crate::{DatabaseError, run_program};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The directories that PostgreSQL opens when it creates its shared memory.
@@ -37,9 +37,11 @@ impl Programs {
         };
         command.arg("-D").arg(&dir);
         command.args(["-c", "log_min_messages=fatal", "-c", "log_line_prefix="]);
-        let outcome = run("postgres", command, CHECK_TIMEOUT).await;
+        let outcome = run_program("postgres", command, CHECK_TIMEOUT).await;
         std::fs::remove_dir_all(&dir).map_err(DatabaseError::file("remove", &dir))?;
-        outcome.map_err(|error| DatabaseError::CannotStart(Box::new(error)))
+        outcome
+            .map(drop)
+            .map_err(|error| DatabaseError::CannotStart(Box::new(error)))
     }
 
     fn create_private_dir(&self, dir: &Path) -> Result<(), DatabaseError> {

@@ -468,8 +468,12 @@ impl DriverTask {
             .await
             .map_err(|_| DatabaseError::Timeout("the quorum's acknowledgement of the new primary"))??;
         tracing::info!(epoch, "this node is primary, and its quorum acknowledges commits");
+        let was_serving = self.driver_state.serving.is_some();
         self.driver_state.record_quorum_verified(epoch, quorum);
         self.open(epoch);
+        if !was_serving {
+            self.start_vacuum();
+        }
         self.shared.wake.notify_one();
         Ok(())
     }
@@ -581,7 +585,9 @@ impl DriverTask {
             std::fs::write(&signal, "").map_err(DatabaseError::file("write", &signal))?;
             self.programs.account.chown(&signal)?;
         }
-        self.programs.timelines().make_startable()?;
+        let timelines = self.programs.timelines();
+        timelines.make_startable()?;
+        timelines.remove_obsolete_histories()?;
         self.start(&SyncQuorum::unsatisfiable()).await
     }
 }

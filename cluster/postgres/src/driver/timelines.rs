@@ -1,5 +1,6 @@
 //! Timelines of a data directory: their history files, and the WAL segment that a new timeline shares with its parent.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -140,6 +141,33 @@ impl Timelines<'_> {
             }
             // A promotion crashed before it started its timeline. The placeholder would make recovery fail with "not a
             // child of this server's history".
+            std::fs::remove_file(&path).map_err(DatabaseError::file("remove", &path))?;
+        }
+        Ok(())
+    }
+
+    /// Removes the history files that no standby can request, because their WAL is gone. Each file repeats all earlier
+    /// ones, so their total size would grow with the square of the number of failovers.
+    pub(super) fn remove_obsolete_histories(&self) -> Result<(), DatabaseError> {
+        let Some(size) = self.segment_size()? else {
+            return Ok(());
+        };
+        let mut with_wal = BTreeSet::new();
+        for entry in std::fs::read_dir(&self.wal).map_err(DatabaseError::file("list", &self.wal))? {
+            let name = entry.map_err(DatabaseError::file("list", &self.wal))?.file_name();
+            with_wal.extend(
+                size.parse_file_name(&name.to_string_lossy())
+                    .map(|(timeline, _)| timeline),
+            );
+        }
+        let Some(oldest) = with_wal.first() else {
+            return Ok(());
+        };
+        // The first segment of a timeline also serves a standby that is still on its parent.
+        let parent = self.starts(*oldest)?.into_iter().rev().nth(1);
+        let first_needed = parent.map_or(0, |start| start.timeline);
+        for timeline in self.list()?.into_iter().filter(|timeline| *timeline < first_needed) {
+            let path = self.history(timeline);
             std::fs::remove_file(&path).map_err(DatabaseError::file("remove", &path))?;
         }
         Ok(())

@@ -9,10 +9,10 @@ use conclave_types::Credential;
 
 use super::kept_data;
 use super::layout::Layout;
-use super::programs::{COPY_TIMEOUT, Programs, ShutdownMode, run};
+use super::programs::{COPY_TIMEOUT, Programs, ShutdownMode};
 use super::server_settings::SyncQuorum;
 use super::task::{DriverTask, STOP_TIMEOUT};
-use crate::DatabaseError;
+use crate::{DatabaseError, run_program};
 
 /// Working directory of an upgrade, next to the data directory. It exists only during the upgrade.
 const UPGRADE_DIR: &str = "upgrade";
@@ -103,7 +103,7 @@ impl Programs {
     /// Creates an upgraded copy of the stopped database for the given major version, on timeline 1. The original stays
     /// usable.
     pub(crate) async fn create_upgraded_copy(&self, version: u32) -> Result<Self, DatabaseError> {
-        if self.control_data("Database cluster state").await?.as_deref() != Some("shut down") {
+        if !self.control_data().await?.is_shut_down() {
             let reason = "the primary database was not shut down cleanly: start the node, wait until it is ready, \
                           and stop it again";
             return Err(DatabaseError::Unexpected(reason.into()));
@@ -134,22 +134,22 @@ impl Programs {
         command.arg("--new-datadir").arg(&new.layout.data);
         command.arg("--socketdir").arg(&self.layout.socket_dir);
         command.args(["--username=conclave", "--old-options=-c synchronous_commit=local"]);
-        run("pg_upgrade", command, COPY_TIMEOUT).await?;
+        run_program("pg_upgrade", command, COPY_TIMEOUT).await?;
         Ok(new)
     }
 
     /// Makes the WAL continue where the WAL of `old` ended, on the timeline that the replication configuration
     /// specifies.
     async fn move_to_timeline(&self, timeline: u32, old: &Self) -> Result<(), DatabaseError> {
-        let segment = self.control_data("Latest checkpoint's REDO WAL file").await?;
-        let number = segment.as_deref().and_then(|name| name.get(8..));
-        let number = number
+        let segment = self.control_data().await?.redo_segment;
+        let number = segment
+            .get(8..)
             .ok_or_else(|| DatabaseError::Unexpected("the upgraded database does not report its WAL file".into()))?;
         old.timelines().copy_histories(&self.timelines())?;
         let mut command = self.command("pg_resetwal");
         command.arg(format!("--next-wal-file={timeline:08X}{number}"));
         command.arg(&self.layout.data);
-        run("pg_resetwal", command, COPY_TIMEOUT).await
+        run_program("pg_resetwal", command, COPY_TIMEOUT).await.map(drop)
     }
 
     /// Rebuilds the planner statistics, which `pg_upgrade` does not copy.
@@ -164,7 +164,7 @@ impl Programs {
         ]);
         command.arg(&self.layout.socket_dir);
         command.env("PGOPTIONS", "-c synchronous_commit=local");
-        run("vacuumdb", command, COPY_TIMEOUT).await
+        run_program("vacuumdb", command, COPY_TIMEOUT).await.map(drop)
     }
 
     /// Kills the processes that an interrupted upgrade left running, and removes its copy.

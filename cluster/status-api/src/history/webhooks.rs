@@ -190,7 +190,7 @@ impl Webhook {
             // A new webhook starts with the next event.
             return Ok(Step::Advanced(Head::read(state)?.last_id));
         };
-        if state.is_held() {
+        if !state.acts_as_production() {
             return Ok(Step::Idle);
         }
         let next = events_after(state, last_id).next().transpose()?;

@@ -101,6 +101,8 @@ pub struct BackupDetails {
     pub error: Option<String>,
     /// The IDs of the backups that are dated in the future, because a clock was ahead.
     pub from_future: Vec<String>,
+    /// The IDs of the backups that are damaged, lack an object, or are in cold storage.
+    pub unreadable: Vec<String>,
 }
 
 impl ArchiveDetails {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use rustls::client::WebPkiServerVerifier;
 
-use crate::NetError;
-use crate::verifiers::server_verifier;
+use crate::verifiers::{first_certificate, server_verifier};
+use crate::{NetError, Validity};
 
 const PEM_END_MARKER: &str = "-----END CERTIFICATE-----";
 
@@ -46,6 +46,14 @@ impl CaBundle {
     /// Returns the certificate of the signing CA as PEM.
     pub fn signing_pem(&self) -> String {
         certificates(&self.pem()).next().unwrap_or_default().to_owned() + "\n"
+    }
+
+    /// Returns the validity period of the signing CA.
+    ///
+    /// # Errors
+    /// Fails if its certificate cannot be parsed.
+    pub fn signing_validity(&self) -> Result<Validity, NetError> {
+        crate::credentials::validity(&first_certificate(&self.pem())?)
     }
 
     /// Returns whether the bundle starts with the certificates in `pem`, and whether more certificates follow them.

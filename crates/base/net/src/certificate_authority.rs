@@ -9,11 +9,16 @@ use rcgen::{
 };
 use ring::rand::{SecureRandom, SystemRandom};
 use time::{Duration, OffsetDateTime};
+use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::NetError;
+use crate::credentials::validity;
 use crate::identity::{identity_name, is_identity_name};
+use crate::verifiers::first_certificate;
+use crate::{NetError, Validity};
 
 const CA_VALIDITY_DAYS: i64 = 3650;
+/// The time before its expiry at which the CA is renewed, and from which clients need the new certificate.
+pub const CA_RENEWAL_NOTICE: SignedDuration = SignedDuration::from_hours(24 * 365);
 const NODE_VALIDITY_DAYS: i64 = 365;
 /// Certificates are backdated by this much, so that a node whose clock is behind does not reject them as "not yet
 /// valid".
@@ -81,6 +86,30 @@ impl CertificateAuthority {
             },
             cross_signed,
         ))
+    }
+
+    /// Returns a certificate with the same name and key and a later expiry, as PEM. It verifies everything that the
+    /// current one does. Its validity begins at the same time, so a clock that is ahead does no harm.
+    ///
+    /// # Errors
+    /// Fails if the current certificate cannot be parsed, or the new one cannot be generated.
+    pub fn renewed_certificate(&self) -> Result<String, NetError> {
+        let unusable = |reason: &dyn std::fmt::Display| NetError::Certificate(reason.to_string());
+        let der = first_certificate(&self.certificate_pem)?;
+        let (_, current) = X509Certificate::from_der(&der).map_err(|error| unusable(&error))?;
+        let name = current.subject().iter_common_name().next();
+        let name = name.and_then(|name| name.as_str().ok());
+        let mut params = ca_params(name.ok_or_else(|| unusable(&"the CA has no name"))?.to_owned())?;
+        params.not_before = current.validity().not_before.to_datetime();
+        Ok(params.self_signed(&self.key)?.pem())
+    }
+
+    /// Returns the validity period of the CA certificate.
+    ///
+    /// # Errors
+    /// Fails if the certificate cannot be parsed.
+    pub fn validity(&self) -> Result<Validity, NetError> {
+        validity(&first_certificate(&self.certificate_pem)?)
     }
 
     /// Loads a CA from its certificate and private key, both PEM.

@@ -48,7 +48,7 @@ pub use address::{host_port, split_host_port, url_host};
 pub use address_book::{AddressBook, MovedAddress};
 pub use aead::EncryptionKey;
 pub use ca_bundle::CaBundle;
-pub use certificate_authority::{CertificateAuthority, HostName};
+pub use certificate_authority::{CA_RENEWAL_NOTICE, CertificateAuthority, HostName};
 pub use client::{ExternalConnector, PeerConnector, PeerStream, join_channel};
 pub use credentials::{Credentials, Validity};
 pub use dialer::{FULL_SIZE_PROBE_BYTES, dial};

@@ -55,6 +55,8 @@ pub enum Feature {
 
     /// A leader would demote one of an even number of voters, and cannot decode the command that adds a quorum member.
     DataNodes,
+    /// A node would not report the server of its external database, so no other server could get a majority.
+    DatabaseServer,
 }
 
 impl Feature {
@@ -80,7 +82,7 @@ impl Feature {
             | Self::TimelineSkips
             | Self::UsedSecretRecords
             | Self::WarmSessions => 5,
-            Self::DataNodes => 6,
+            Self::DataNodes | Self::DatabaseServer => 6,
         }
     }
 

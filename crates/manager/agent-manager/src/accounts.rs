@@ -8,6 +8,7 @@ use conclave_messaging::{AgentAccount, BrokerState, MessagingError};
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
 use conclave_store::HostCache;
+use tokio::sync::watch;
 
 use crate::{AgentManager, AgentManagerError};
 
@@ -25,6 +26,7 @@ struct AccountSync {
     /// The broker process that has the accounts in `synced`.
     pid: Option<i32>,
     synced: Option<HashSet<AgentAccount>>,
+    is_copy: watch::Receiver<bool>,
 }
 
 impl Work for AccountSync {
@@ -47,6 +49,7 @@ impl Work for AccountSync {
         let mut status = self.manager.options.broker.status();
         let restarted = async { status.wait_for(|status| status.pid != self.pid).await.is_ok() };
         tokio::select! {
+            Ok(()) = self.is_copy.changed() => {}
             () = self.manager.changed.notified() => {}
             true = restarted => {}
         }
@@ -68,6 +71,7 @@ impl AgentManager {
             stored: HostCache::default(),
             pid: None,
             synced: None,
+            is_copy: self.options.is_copy.clone(),
         };
         tasks.spawn_job(job, sync);
     }
@@ -80,8 +84,10 @@ impl AgentManager {
     ) -> Result<(), AgentManagerError> {
         let broker = &self.options.broker;
         let failed = |error: MessagingError| AgentManagerError::Failed(error.to_string());
+        let serves_agents = self.check_claimed().is_ok();
         let desired: HashSet<_> = stored
             .items()
+            .filter(|_| serves_agents)
             .cloned()
             .map(|[queue, password_hash, deployment]| AgentAccount {
                 queue,

@@ -19,6 +19,9 @@ pub enum AgentManagerError {
     /// The password or token does not belong to any agent.
     #[error("these agent credentials are not valid: the agent has been deleted, replaced or already set up")]
     InvalidCredentials,
+    /// The cluster is a copy, and the agents belong to its original.
+    #[error("this cluster serves no agents, because another one may own them: see `conclave backup claim`")]
+    Unclaimed,
     /// A database error.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -34,6 +37,7 @@ impl From<AgentManagerError> for OperationError {
     fn from(error: AgentManagerError) -> Self {
         match error {
             AgentManagerError::NonRecoverable(reason) => Self::non_recoverable(reason),
+            AgentManagerError::Unclaimed => Self::non_recoverable(error.to_string()),
             other => Self::recoverable(other.to_string()),
         }
     }

@@ -104,6 +104,7 @@ impl AgentManager {
         match (step, agent) {
             (AgentLifecycleStep::Stop | AgentLifecycleStep::Delete, None) => Ok(()),
             (_, None) if is_agentless => Ok(()),
+            _ if self.check_claimed().is_err() => Err(AgentManagerError::Unclaimed),
             (AgentLifecycleStep::Create, agent) => host.create(agent).await,
             (AgentLifecycleStep::Validate, agent) => host.validate(agent.as_ref()).await,
             (AgentLifecycleStep::Upgrade, agent) => host.upgrade(agent).await,

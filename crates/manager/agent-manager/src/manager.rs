@@ -28,6 +28,8 @@ pub struct AgentManagerOptions {
     pub brokers: watch::Receiver<Vec<BrokerAddress>>,
     /// The nodes' addresses in each network of agents.
     pub networks: watch::Receiver<crate::AgentNetworks>,
+    /// Whether the agents belong to another cluster, of which this one is an unclaimed copy.
+    pub is_copy: watch::Receiver<bool>,
     /// The managers' broker credentials.
     pub access: BrokerCredentials,
     /// The nodes' internal REST port.
@@ -83,6 +85,17 @@ impl AgentManager {
     pub fn notify_agents_changed(&self) {
         self.changed.notify_one();
         self.roster_changed.notify_one();
+    }
+
+    /// Checks that this cluster may serve, install and remove agents.
+    ///
+    /// # Errors
+    /// [`AgentManagerError::Unclaimed`] in a copy, whose original would lose them.
+    pub fn check_claimed(&self) -> Result<(), AgentManagerError> {
+        if *self.options.is_copy.borrow() {
+            return Err(AgentManagerError::Unclaimed);
+        }
+        Ok(())
     }
 
     /// Returns the agent's executable, for hosts with the same architecture as this machine.

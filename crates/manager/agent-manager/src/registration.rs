@@ -112,6 +112,7 @@ impl AgentManager {
         config: &AgentConfig,
     ) -> Result<(AgentRow, AgentSettings), AgentManagerError> {
         let tenant = by.tenant_of(deployment)?;
+        self.check_claimed()?;
         self.check_network(config)?;
         let store = &self.options.store;
         let previous = retry_on_unavailable(|| store.agent_get(tenant, &config.host))
@@ -165,6 +166,7 @@ impl AgentManager {
     /// # Errors
     /// [`AgentManagerError::InvalidCredentials`] if the token is invalid or has expired.
     pub async fn setup_by_token(&self, token: &str) -> Result<SetupResponse, AgentManagerError> {
+        self.check_claimed()?;
         let queue = token.split('.').nth(1).ok_or(AgentManagerError::InvalidCredentials)?;
         let agent = self
             .options
@@ -214,6 +216,7 @@ impl AgentManager {
     /// # Errors
     /// [`AgentManagerError::InvalidCredentials`] if no agent has them.
     pub async fn authenticate(&self, queue: &str, password: &str) -> Result<AgentRow, AgentManagerError> {
+        self.check_claimed()?;
         let agent = self.options.store.agent_find(queue).await?;
         agent
             .filter(|agent| agent.password_hash == AgentAccount::hash(password))

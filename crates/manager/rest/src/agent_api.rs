@@ -138,7 +138,11 @@ impl TaskCaller {
         let Some(task) = state.store.remote_task_find(&secret_hash(&token)).await? else {
             return Ok(None);
         };
-        Ok(state.store.agent_find(&task.offer.worker).await?.map(|agent| Self {
+        let Some(agent) = state.store.agent_find(&task.offer.worker).await? else {
+            return Ok(None);
+        };
+        state.agent_manager.check_claimed()?;
+        Ok(Some(Self {
             agent,
             task,
             token: token.into(),

@@ -253,9 +253,10 @@ impl From<AgentManagerError> for Error {
         match error {
             AgentManagerError::NonRecoverable(_) => Self::bad_request(message),
             AgentManagerError::InvalidCredentials => Self::new(ErrorCode::Unauthorized, message),
-            AgentManagerError::Unreachable(_) | AgentManagerError::Failed(_) | AgentManagerError::Service(_) => {
-                Self::unavailable(message)
-            }
+            AgentManagerError::Unreachable(_)
+            | AgentManagerError::Failed(_)
+            | AgentManagerError::Service(_)
+            | AgentManagerError::Unclaimed => Self::unavailable(message),
             AgentManagerError::Store(error) => error.into(),
             AgentManagerError::Secret(error) => error.into(),
         }

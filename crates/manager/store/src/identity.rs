@@ -15,6 +15,9 @@ use crate::{Store, StoreError};
 const SCHEMA_SQL: &str = include_str!("../migrations/V64__database_identity.sql");
 /// The advisory lock that serializes claims, because `IF NOT EXISTS` fails under concurrency.
 const CLAIM_LOCK: i64 = 0x434f_4e43_4c41_494d;
+/// The columns of an [`IdentityRow`].
+const COLUMNS: &str = "cluster_id, lineage, counter, is_outdated,
+    concat(extract(epoch FROM pg_postmaster_start_time()), '/', current_database()) AS server";
 /// SQL condition: no node has found that the database went back in time.
 pub(crate) const NOT_OUTDATED: &str = "NOT EXISTS (SELECT FROM recovery.identity WHERE is_outdated)";
 
@@ -25,6 +28,8 @@ pub struct IdentityRow {
     pub lineage: Uuid,
     pub counter: i64,
     pub is_outdated: bool,
+    /// The server process and the database in it that the row was read from. No copy has the same value.
+    pub server: String,
 }
 
 /// The evidence that a database has of its owner.
@@ -82,11 +87,12 @@ pub struct DatabaseActivity {
 }
 
 fn identity_row(row: &tokio_postgres::Row) -> IdentityRow {
-    from_row! { row => IdentityRow, cluster_id, lineage, counter, is_outdated }
+    from_row! { row => IdentityRow, cluster_id, lineage, counter, is_outdated, server }
 }
 
 async fn read_row(client: &Client) -> Result<Option<IdentityRow>, tokio_postgres::Error> {
-    match client.query_typed("SELECT * FROM recovery.identity", &[]).await {
+    let sql = format!("SELECT {COLUMNS} FROM recovery.identity");
+    match client.query_typed(&sql, &[]).await {
         Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(None),
         rows => Ok(rows?.first().map(identity_row)),
     }
@@ -188,16 +194,18 @@ impl Store {
         let check = guard.begin_check().map_err(StoreError::Unavailable)?;
         let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;
-        let sql = "SELECT * FROM recovery.identity WHERE NOT is_outdated FOR UPDATE";
-        let Some(locked) = transaction.read_opt(sql, &[]).await? else {
+        let sql = format!("SELECT {COLUMNS} FROM recovery.identity WHERE NOT is_outdated FOR UPDATE");
+        let Some(locked) = transaction.read_opt(&sql, &[]).await? else {
             return Err(StoreError::Unavailable("the database is not current".into()));
         };
         // Without this check, renewals would let an outdated database catch up with the cluster's counter.
         check(&DatabaseIdentity::Marked(identity_row(&locked))).map_err(StoreError::Unavailable)?;
-        let sql = "WITH uncounted AS (UPDATE health.probes SET commits = commits + 1
+        let sql = format!(
+            "WITH uncounted AS (UPDATE health.probes SET commits = commits + 1
                 WHERE slot = coalesce((SELECT slot FROM health.probes LIMIT 1 FOR UPDATE SKIP LOCKED), 1))
-            UPDATE recovery.identity SET counter = counter + 1 RETURNING *";
-        let renewed = identity_row(&transaction.write_one(sql, &[]).await?);
+            UPDATE recovery.identity SET counter = counter + 1 RETURNING {COLUMNS}"
+        );
+        let renewed = identity_row(&transaction.write_one(&sql, &[]).await?);
         transaction.commit().await?;
         drop(client);
         guard.publish(renewed).await.map_err(StoreError::Unavailable)

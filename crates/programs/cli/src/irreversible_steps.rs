@@ -92,7 +92,6 @@ const OPERATIONS: &[&str] = &[
 
 /// The files in which such an operation is part of a step.
 const PLACES: &[(&str, StepKind)] = &[
-    ("cli/src/backup/restore.rs", BackupRestored),
     ("cli/src/database/upgrade.rs", DatabaseUpgraded),
     ("consensus/src/addresses.rs", AddressChanged),
     ("consensus/src/admission.rs", NodeAdmitted),
@@ -104,6 +103,7 @@ const PLACES: &[(&str, StepKind)] = &[
     ("postgres/src/driver/programs.rs", DatabaseReplaced),
     ("postgres/src/driver/rewind.rs", DatabaseRewound),
     ("postgres/src/lost_writes.rs", LostWritesReleased),
+    ("restore/src/managed.rs", BackupRestored),
 ];
 
 /// All other files with such an operation, after the reason for their exemption.

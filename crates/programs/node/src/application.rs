@@ -56,6 +56,7 @@ pub(crate) struct ClusterInputs<'a> {
     pub(crate) drained_managers: watch::Receiver<Vec<String>>,
     pub(crate) brokers: watch::Receiver<Vec<BrokerAddress>>,
     pub(crate) networks: watch::Receiver<AgentNetworks>,
+    pub(crate) is_copy: watch::Receiver<bool>,
     /// Lists the directories that keep committed Raft entries which the cluster has lost.
     pub(crate) lost_entry_dirs: &'a (dyn Fn() -> Vec<String> + Sync),
 }
@@ -161,6 +162,7 @@ fn start_agent_manager(inputs: &ApplicationInputs<'_>, cluster: &ClusterInputs<'
         broker: inputs.messaging.broker.clone(),
         brokers: cluster.brokers.clone(),
         networks: cluster.networks.clone(),
+        is_copy: cluster.is_copy.clone(),
         access: BrokerCredentials::for_managers(inputs.identity),
         rest_port: inputs.config.ports.internal,
         program,

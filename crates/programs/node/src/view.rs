@@ -353,6 +353,11 @@ pub(crate) fn agent_networks(consensus: &Consensus, tasks: &Tasks) -> watch::Rec
     )
 }
 
+/// Returns whether the cluster is a copy that no operator has claimed.
+pub(crate) fn is_copy(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<bool> {
+    derive("ownership of the cluster", consensus, tasks, ClusterState::is_copy)
+}
+
 /// Returns a value that follows the cluster state, and wakes its receivers only when it changes.
 fn derive<T: PartialEq + Send + Sync + 'static>(
     name: &'static str,

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use conclave_backup::{BackupRepository, Claimant, NewerWrites, unfinished_owner};
 use conclave_cluster_state::backup::RestoreOrigin;
-use serde_json::json;
+use conclave_cluster_state::settings::UNCLAIMED;
+use conclave_config::NodeConfig;
+use serde_json::{Value, json};
 
 use super::local_cluster::LocalCluster;
 use super::{choose_database, configured_target, hold};
@@ -18,8 +20,66 @@ const BACKUP_WAIT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(node: &NodeArgs, database: Option<String>) -> Result<()> {
     let config = node.load()?;
-    let repository = configured_target(&config)?.open().await?;
     let local = LocalCluster::read(node, &config).await?;
+    let is_for_this_cluster = database.is_none() || database == local.system_id;
+    let mut lines = Vec::new();
+    let mut value = json!({"owner": local.incarnation, "released_hold": false});
+    let mut is_own_database = true;
+    if config.backup.is_some() || !is_for_this_cluster {
+        is_own_database = claim_backups(&config, &local, database, &mut lines, &mut value).await?;
+    }
+    // A stopped node learns of the claim from the target.
+    let is_running = local.admin.is_some();
+    let reaches_node = is_running || is_own_database && config.backup.is_some();
+    let needs_node = is_for_this_cluster && (local.is_copy || config.backup.is_none());
+    ensure!(
+        reaches_node || !needs_node,
+        "no backup target has this cluster's database, so the claim needs the running node: start it, and run this again"
+    );
+
+    if is_for_this_cluster {
+        if is_running && local.is_copy {
+            local.admin()?.propose(UNCLAIMED.clear()).await?;
+        }
+        lines.push(describe_roles(&config, is_running));
+    }
+    value["claimed_cluster"] = json!(is_for_this_cluster);
+    if is_own_database && local.hold.is_some() {
+        if is_running {
+            hold::end(&config, &local).await?;
+            lines.push("the held work is released".into());
+        } else {
+            lines.push("the held work is released when this node starts".into());
+        }
+        value["released_hold"] = json!(true);
+    }
+    node.print_result(&value, &lines.join("\n"));
+    Ok(())
+}
+
+/// Names what the claim gives the cluster apart from the backups.
+fn describe_roles(config: &NodeConfig, is_running: bool) -> String {
+    let address = config
+        .virtual_ip
+        .address
+        .map(|address| format!("holds the virtual IP {address}, "));
+    let time = if is_running { "now" } else { "from its next start" };
+    format!(
+        "this cluster {time} {}serves the agents, and sends events to the cluster's webhooks ({} configured)",
+        address.unwrap_or_default(),
+        config.status_api.webhooks.len()
+    )
+}
+
+/// Takes over the backups of a database, and adds that to the report. Returns whether the database is this cluster's.
+async fn claim_backups(
+    config: &NodeConfig,
+    local: &LocalCluster,
+    database: Option<String>,
+    lines: &mut Vec<String>,
+    value: &mut Value,
+) -> Result<bool> {
+    let repository = configured_target(config)?.open().await?;
     let system_id = choose_database(&repository, database, local.system_id.as_deref()).await?;
     let owner = &local.incarnation;
     let previous_owner = repository.owner(&system_id).await?;
@@ -32,7 +92,8 @@ pub(super) async fn run(node: &NodeArgs, database: Option<String>) -> Result<()>
     let mut newer_writes = None;
     let mut taken_timeline = None;
     // With an external database, the leader moves to a new timeline by itself.
-    if is_own_database && other_owner.is_some() && config.external_database.is_none() {
+    let has_wal = is_own_database && config.external_database.is_none();
+    if has_wal && (other_owner.is_some() || repository.listing(&system_id).await?.highest_timeline() > local.timeline) {
         let claimant = Claimant {
             system_id: &system_id,
             owner,
@@ -56,9 +117,9 @@ pub(super) async fn run(node: &NodeArgs, database: Option<String>) -> Result<()>
         Some(other) => format!("cluster {other} can only read them"),
         None => "they had no other owner".to_owned(),
     };
-    let mut lines = vec![format!(
+    lines.push(format!(
         "this cluster now owns the backups of database {system_id}; {others}"
-    )];
+    ));
     if let Some(taken) = taken_timeline {
         let has_backup = is_running && wait_for_backup(&repository, &system_id, taken).await?;
         let backup = match has_backup {
@@ -69,22 +130,12 @@ pub(super) async fn run(node: &NodeArgs, database: Option<String>) -> Result<()>
             "the target already has timeline {taken}, so this cluster uses a higher one; {backup}"
         ));
     }
-    if let Some(newer) = newer_writes {
-        lines.push(describe_newer_writes(newer, local.origin.as_ref()));
-    }
-    if released.is_some() && is_running {
-        hold::end(&config, &local).await?;
-        lines.push("the held work is released".into());
-    } else if released.is_some() {
-        lines.push("the held work is released when this node starts".into());
-    }
-    let value = json!({
-        "system_id": system_id, "owner": owner, "former_owner": previous_owner, "released_hold": released.is_some(),
-        "above_timeline": taken_timeline,
-        "newer_writes": newer_writes.map(|newer| json!({"timeline": newer.timeline, "until": newer.until})),
-    });
-    node.print_result(&value, &lines.join("\n"));
-    Ok(())
+    lines.extend(newer_writes.map(|newer| describe_newer_writes(newer, local.origin.as_ref())));
+    value["system_id"] = json!(system_id);
+    value["former_owner"] = json!(previous_owner);
+    value["above_timeline"] = json!(taken_timeline);
+    value["newer_writes"] = json!(newer_writes.map(|newer| json!({"timeline": newer.timeline, "until": newer.until})));
+    Ok(is_own_database)
 }
 
 async fn wait_until_owner(repository: &BackupRepository, claimant: Claimant<'_>) -> Result<()> {

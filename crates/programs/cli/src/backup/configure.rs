@@ -4,12 +4,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use conclave_config::NodeConfig;
+use conclave_node::settings::sources::import_from_file;
 use conclave_status::ClusterStatus;
 use serde_json::json;
 
 use super::target;
 use crate::cluster::fetch_status;
-use crate::cluster::settings::{Change, ChangeArgs, TargetCheck, import_from_file};
+use crate::cluster::settings::{Change, ChangeArgs, TargetCheck};
 
 const DEFAULT_SCHEDULE: &str = "0 2 * * *";
 const PASSPHRASE_KEY: &str = "backup.passphrase_file";

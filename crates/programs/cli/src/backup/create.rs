@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
-use conclave_backup::{BackupRepository, FileBackup, Manifest, Verified, state};
+use anyhow::{Result, bail, ensure};
+use conclave_backup::{BackupError, BackupRepository, FileBackup, Manifest, Verified, state};
 use conclave_config::NodeConfig;
 use conclave_filesync::FilesClient;
 use conclave_runtime::clock;
@@ -39,8 +39,7 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool:
         local.remember(target.adopt(local.user()?).await?).await?;
     }
     let repository = local.open(&target).await?;
-    // A repository that belongs to another cluster is rejected before anything is copied.
-    repository.claim(local.user()?.system_id, &local.incarnation).await?;
+    wait_until_open(&config, &local, &repository).await?;
     let manifest = if config.external_database.is_some() {
         back_up_files(node, &config, &local, &repository).await?
     } else {
@@ -57,6 +56,7 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool:
         bail!(state::incomplete_backup(&manifest, &lost));
     }
     let has_files = !manifest.has_database() || wait_for_files(&config, &repository, &manifest).await?;
+    ensure_on_latest_timeline(&repository, &manifest).await?;
     if verify && has_files {
         let files = state::latest_files(&repository, &manifest.system_id).await?;
         let mut verifier = state::FileVerifier::default();
@@ -96,6 +96,46 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool:
     );
     wait_until_counted(&config).await;
     node.print_result(&value, &text);
+    Ok(())
+}
+
+/// Waits until the primary's node has compared the target with its WAL, because it may have to move to another timeline.
+/// A repository that belongs to another cluster is rejected before anything is copied.
+async fn wait_until_open(config: &NodeConfig, local: &LocalCluster, repository: &BackupRepository) -> Result<()> {
+    let system_id = local.user()?.system_id;
+    let deadline = Instant::now() + ERROR_TIMEOUT;
+    loop {
+        let claimed = repository
+            .claim_unless_copy(system_id, &local.incarnation, local.is_copy)
+            .await;
+        let is_pending = match &claimed {
+            Ok(()) if config.external_database.is_none() => is_opening(config).await,
+            Err(BackupError::UnfinishedClaim) => true,
+            _ => false,
+        };
+        if !is_pending || Instant::now() >= deadline {
+            return Ok(claimed?);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn is_opening(config: &NodeConfig) -> bool {
+    // A later step reports a status that is unavailable.
+    let archive = fetch_status(config).await.ok().as_ref().and_then(primary_archive);
+    archive.is_none_or(|archive| archive.files.is_some() && !archive.wal.active)
+}
+
+/// Fails if a plain restore would not use a new backup. It must then neither count as verified nor replace older ones.
+async fn ensure_on_latest_timeline(repository: &BackupRepository, backup: &Manifest) -> Result<()> {
+    let is_current = !backup.has_database() || repository.leads_to_latest_point(backup).await?;
+    ensure!(
+        is_current,
+        "backup {} is on timeline {}, which the latest timeline in the target does not continue: check \
+         `conclave status`, and create another backup",
+        backup.id,
+        backup.timeline
+    );
     Ok(())
 }
 

@@ -16,9 +16,10 @@ use crate::cluster::NodeArgs;
 pub(crate) enum HoldCommand {
     /// List the executions, schedules and policies that are held.
     List(NodeArgs),
-    /// Let held executions run. With --all, end the hold, without claiming the backup target.
+    /// Let held executions run. With --all, end the hold.
     ///
-    /// The work acts on the original cluster's resources, with its secrets.
+    /// The work acts on the original cluster's resources, with its secrets. A restored copy gets the backup target, the
+    /// virtual IP, the agents and the cluster's webhooks only through `conclave backup claim`.
     #[command(after_help = "Example:\n  conclave backup hold release --all")]
     Release(Selection),
     /// Cancel held executions without running anything. With --all, also disable the schedules. The hold continues.
@@ -141,7 +142,11 @@ async fn release(selection: &Selection) -> Result<()> {
     let ids = hold.select(selection)?;
     let text = if selection.all {
         end(&hold.config, &hold.local).await?;
-        format!("released {} executions; this cluster is no longer held", ids.len())
+        let released = format!("released {} executions; this cluster is no longer held", ids.len());
+        match hold.local.is_copy {
+            true => format!("{released}\n{}", super::CLAIM_ADVICE),
+            false => released,
+        }
     } else {
         hold.store.held_executions_release(&operator(), &ids).await?;
         format!("released {} executions; the rest of the work is still held", ids.len())

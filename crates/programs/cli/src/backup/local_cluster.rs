@@ -18,6 +18,8 @@ pub(super) struct LocalCluster {
     pub(super) system_id: Option<String>,
     pub(super) target: Option<KnownTarget>,
     pub(super) hold: Option<RestoreHold>,
+    /// Whether the cluster is a copy that no operator has claimed.
+    pub(super) is_copy: bool,
     pub(super) origin: Option<RestoreOrigin>,
     /// The primary's timeline, or zero before there is a database.
     pub(super) timeline: u32,
@@ -46,6 +48,7 @@ impl LocalCluster {
             system_id: external_id.or(inspection.database.system_id),
             target: inspection.backup_target,
             hold: inspection.restore_hold,
+            is_copy: inspection.is_copy,
             admin: Some(admin),
         })
     }
@@ -70,6 +73,7 @@ impl LocalCluster {
             system_id: state.archive_id(config.external_database.is_some()),
             target: state.setting(&BACKUP_TARGET)?,
             hold: state.setting(&RESTORE_HOLD)?,
+            is_copy: state.is_copy(),
             admin: None,
         })
     }

@@ -12,25 +12,24 @@ mod local_cluster;
 mod progress;
 mod prune;
 mod restore;
-mod restore_files;
-mod restore_keys;
 mod target;
 mod verify;
-
-pub(crate) use restore::open_database;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Subcommand;
-use conclave_backup::{BackupRepository, BackupTarget, Manifest, Pruned};
-use conclave_config::NodeConfig;
+use conclave_backup::{Manifest, Pruned};
+use conclave_restore::target::{choose_database, configured_target};
 use serde_json::{Value, json};
 
 use crate::cluster::NodeArgs;
 
 pub(crate) use hold::describe as describe_held_work;
+
+pub(crate) const CLAIM_ADVICE: &str = "this cluster is a copy: it only reads the backups, and leaves the virtual IP, the \
+    agents and the cluster's webhooks to its original. If that is permanently gone, run `conclave backup claim`";
 
 #[derive(Subcommand)]
 pub(crate) enum BackupCommand {
@@ -72,7 +71,10 @@ pub(crate) enum BackupCommand {
     /// This needs no free space in the backup target.
     #[command(after_help = "Example:\n  conclave backup prune --keep 7")]
     Prune(prune::PruneCommand),
-    /// Take ownership of the backup target from a cluster that is permanently gone, and release the held work.
+    /// Make this cluster the production one, in place of a cluster that is permanently gone.
+    ///
+    /// It takes over the backup target, the virtual IP, the agents and the cluster's webhooks, and releases the held
+    /// work. If the other cluster still runs and reaches the target, it gives them up.
     Claim {
         #[command(flatten)]
         node: NodeArgs,
@@ -129,26 +131,6 @@ pub(crate) async fn run(command: BackupCommand) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn configured_target(config: &NodeConfig) -> Result<BackupTarget> {
-    // An account that cannot read the node's state would see an empty target instead of an error.
-    let state = config.data_dir.join("raft");
-    if let Err(error) = state.read_dir()
-        && error.kind() == std::io::ErrorKind::PermissionDenied
-    {
-        bail!(
-            "failed to read {}: {error}; run this as root or as the manager's account",
-            state.display()
-        );
-    }
-    let Some(backup) = &config.backup else {
-        bail!(
-            "no backup target is configured: run `conclave backup configure`, or set `backup.target` in the \
-             configuration file of a new machine (docs/operations/backup.md)"
-        );
-    };
-    Ok(BackupTarget::new(backup)?)
-}
-
 fn manifest_json(manifest: &Manifest) -> Value {
     json!({
         "id": manifest.id,
@@ -174,53 +156,4 @@ fn describe_pruned(pruned: &Pruned) -> String {
         pruned.incomplete.len(),
         pruned.segments
     )
-}
-
-/// Describes a database by its newest backup. Each upgrade of PostgreSQL begins a new database in the target.
-async fn describe_database(repository: &BackupRepository, system_id: &str) -> String {
-    let contents = match repository.base_backups(system_id).await {
-        Ok(contents) => contents,
-        Err(error) => return error.to_string(),
-    };
-    match contents.inventory.backups.values().max_by_key(|backup| backup.ended_at) {
-        Some(newest) => format!(
-            "cluster {}, PostgreSQL {}, newest backup {}",
-            newest.cluster_id, newest.postgres_version, newest.id
-        ),
-        None => "no complete backup".to_owned(),
-    }
-}
-
-/// Returns the system identifier of the database to use: the requested one, this cluster's, or the only one in the
-/// repository.
-async fn choose_database(
-    repository: &BackupRepository,
-    requested: Option<String>,
-    current: Option<&str>,
-) -> Result<String> {
-    let stored = repository.databases().await?;
-    if let Some(requested) = requested {
-        if !stored.contains(&requested) {
-            bail!(
-                "the backup target has no database {requested}; it has: {}",
-                stored.join(", ")
-            );
-        }
-        return Ok(requested);
-    }
-    if let Some(current) = current.filter(|current| stored.iter().any(|stored| stored == current)) {
-        return Ok(current.to_owned());
-    }
-    match stored.as_slice() {
-        [] => bail!("the backup target is empty: check that it is mounted, or run `conclave backup create`"),
-        [only] => Ok(only.clone()),
-        several => {
-            let mut choices = String::new();
-            for system_id in several {
-                let description = describe_database(repository, system_id).await;
-                choices.push_str(&format!("\n  {system_id}: {description}"));
-            }
-            bail!("the backup target holds several databases: use --database to choose one of these:{choices}")
-        }
-    }
 }

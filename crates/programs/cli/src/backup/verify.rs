@@ -95,7 +95,7 @@ fn print(node: &NodeArgs, system_id: &str, trial: &Trial) {
     if trial.skipped_keys > 0 {
         text = format!(
             "{text}\nwarning: {}",
-            super::restore_keys::describe_skipped(trial.skipped_keys)
+            conclave_restore::describe_skipped(trial.skipped_keys)
         );
     }
     let value = json!({

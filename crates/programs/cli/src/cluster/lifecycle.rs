@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use conclave_auth::{hash_password, new_secret};
-use conclave_cluster_state::settings::{ADMIN_PASSWORD_HASH, CLUSTER_VERSION, EXTRA_CERTIFICATE_NAMES};
+use conclave_cluster_state::settings::{
+    ADMIN_PASSWORD_HASH, CLIENT_FACING_CA, CLUSTER_VERSION, EXTRA_CERTIFICATE_NAMES,
+};
 use conclave_cluster_state::{Command, NodeRecord, request_client_facing_ca};
 use conclave_config::{Host, NodeConfig, Ports};
 use conclave_consensus::{
@@ -16,6 +18,7 @@ use conclave_consensus::{
 };
 use conclave_net::NodeIdentity;
 use conclave_node::ExternalConnection;
+use conclave_restore::stopped_node::prepare_data_dir;
 use conclave_store::DatabaseIdentity;
 use conclave_types::Credential;
 use serde_json::json;
@@ -29,18 +32,6 @@ const CA_SWITCH_TIMEOUT: Duration = Duration::from_secs(15);
 const CA_SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The directories below `data_dir` that hold the Raft state, the database and the contents of the files.
 const REPLICATED_DIRECTORIES: [&str; 3] = ["raft", "postgres/data", "files"];
-
-/// Checks the configuration, and creates the data directory with mode 0755, because PostgreSQL's account must traverse
-/// it to reach its own directory.
-pub(super) fn prepare_data_dir(config: &NodeConfig) -> Result<()> {
-    use std::os::unix::fs::PermissionsExt;
-    conclave_node::check_settings(config)?;
-    let path = &config.data_dir;
-    std::fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
-    let permissions = std::fs::Permissions::from_mode(0o755);
-    std::fs::set_permissions(path, permissions).with_context(|| format!("open {}", path.display()))?;
-    conclave_node::check_data_dir_access(config)
-}
 
 /// Fails if the directory has a node's data but not its identity, because a new member would overwrite that data. An
 /// existing identity is rejected later, with a specific error.
@@ -315,6 +306,27 @@ pub(super) async fn replace_ca(node: &NodeArgs, agents: &AgentArgs) -> Result<()
     let text = "client-facing certificates are now signed by the new CA; \
         the nodes stop trusting the previous CA in five minutes";
     node.print_result(&json!({"authority": next}), text);
+    Ok(())
+}
+
+pub(super) async fn confirm_renewal(node: &NodeArgs) -> Result<()> {
+    let state = crate::state_copy::fetch_state(node).await?;
+    let renewed = state
+        .client_facing_ca()?
+        .filter(|authority| authority.previous_until.is_some());
+    let Some(mut authority) = renewed else {
+        node.print_result(
+            &json!({"confirmed": false}),
+            "no renewal of the CA is waiting for a confirmation",
+        );
+        return Ok(());
+    };
+    authority.previous_until = None;
+    node.connect()?
+        .1
+        .propose(CLIENT_FACING_CA.put_if_unchanged(&state, &authority))
+        .await?;
+    node.print_result(&json!({"confirmed": true}), "the renewal of the CA is confirmed");
     Ok(())
 }
 

@@ -5,7 +5,6 @@
 //! the remedy), and 2 for incorrect usage. `status` also exits with 1 if the cluster is unavailable.
 
 mod drain;
-pub(crate) mod external_restore;
 mod lifecycle;
 mod recovery;
 mod replacement;
@@ -23,18 +22,17 @@ mod watch;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Subcommand;
 use conclave_config::NodeConfig;
-use conclave_consensus::{AdminClient, identity_dir};
-use conclave_net::NodeIdentity;
+use conclave_consensus::AdminClient;
 use conclave_types::Credential;
 use serde_json::Value;
 
 use crate::out::print_line;
 use stranded_agents::AgentArgs;
 
-pub(crate) use recovery::{lock_new_data_dir, lock_stopped_data_dir, salvage_state};
+pub(crate) use conclave_restore::stopped_node::{identity, lock_stopped_data_dir, salvage_state};
 pub(crate) use status::{fetch_from_status_api, fetch_status};
 
 #[derive(Subcommand)]
@@ -256,6 +254,8 @@ pub(crate) enum CertificateCommand {
         /// Host names and IP addresses. They replace the previous list; give none to clear it.
         names: Vec<String>,
     },
+    /// Confirm that all clients have the `ca.pem` with the renewed CA, which ends the warning `authority_renewed`.
+    ConfirmRenewal(NodeArgs),
     /// Switch to the next CA.
     ///
     /// Clients whose `ca.pem` predates the last `rotate` or node removal can no longer connect. The command waits
@@ -365,6 +365,9 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
             settings::install_certificate(&node, &certificate, &key).await?;
         }
         ClusterCommand::Certificates(CertificateCommand::Rotate(node)) => lifecycle::rotate(&node).await?,
+        ClusterCommand::Certificates(CertificateCommand::ConfirmRenewal(node)) => {
+            lifecycle::confirm_renewal(&node).await?
+        }
         ClusterCommand::Certificates(CertificateCommand::ReplaceAuthority { node, agents, .. }) => {
             lifecycle::replace_ca(&node, &agents).await?;
         }
@@ -385,16 +388,4 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::Status(node) => return status::status(&node).await,
     }
     Ok(ExitCode::SUCCESS)
-}
-
-pub(crate) fn identity(config: &NodeConfig) -> Result<NodeIdentity> {
-    let identity = NodeIdentity::load(&identity_dir(&config.data_dir)).with_context(|| {
-        format!(
-            "{} has no readable node identity: run `conclave cluster init` or `join` first, or run this command as \
-             the manager's account",
-            config.data_dir.display()
-        )
-    })?;
-    conclave_node::check_name(config, &identity)?;
-    Ok(identity)
 }

@@ -5,16 +5,18 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use conclave_cluster_state::settings::STATE_BACKUP_KEYS;
-use conclave_config::NodeConfig;
-use conclave_consensus::{Backup, StoppedNode, read_backup, restore as restore_state};
+use conclave_consensus::{Backup, read_backup, restore as restore_state};
 use conclave_node::DataDirectoryLock;
 use conclave_node::settings::ClusterSettings;
+use conclave_restore::external;
+use conclave_restore::stopped_node::{
+    ensure_not_running, ensure_unused, identity, lock_stopped_data_dir, open_database, prepare_data_dir, salvage_state,
+};
 use conclave_runtime::durable::{self, Durability};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpListener;
 
-use super::{NodeArgs, external_restore, identity, lifecycle};
+use super::{NodeArgs, stranded_agents};
 
 /// Writes a backup to a temporary file, verifies it by reading it back, and then renames it into place.
 pub(super) async fn backup(node: &NodeArgs, file: &Path) -> Result<()> {
@@ -74,26 +76,26 @@ pub(super) async fn restore(node: &NodeArgs, file: &Path, is_rehearsal: bool) ->
              add --rehearsal",
         )?;
     }
-    let mut external = None;
+    let mut database = None;
     if let Some(section) = &config.external_database {
-        external = Some(external_restore::connect(section, &backup.about.cluster_id).await?);
+        database = Some(external::connect(section, &backup.about.cluster_id).await?);
     }
     let mut value = backup_json(&backup, None);
     let summary = summary(&backup);
-    lifecycle::prepare_data_dir(&config)?;
+    prepare_data_dir(&config)?;
     let _dir = DataDirectoryLock::acquire(&config.data_dir)?;
     let ports = conclave_node::advertised_ports(&config);
     let address = config.node.address.to_string();
     let settings = ClusterSettings::read(&backup.state, &backup.cluster_key()?)?;
-    if external.is_some() {
-        external_restore::begin(&config)?;
+    if database.is_some() {
+        external::block_start(&config)?;
     }
     let restored = restore_state(&config.data_dir, &config.node.name, &address, ports, backup, &responses).await?;
     super::settings::after_state_restore(&config, &settings)?;
-    let next_step = if let Some(database) = &external {
-        let stopped = StoppedNode::open(&config.data_dir).await?;
-        external_restore::finish(&config, database, stopped).await?;
-        "the external database keeps its data, and the cluster is held until `conclave backup hold release --all`. \
+    let next_step = if let Some(database) = &database {
+        stranded_agents::warn_about_single_node(&config, database.store.agent_endpoints().await?);
+        external::finish_state_restore(&config, database).await?;
+        "the external database keeps its data, and the cluster is held. \
          This backup has no file contents: restore them with `conclave backup restore` before the first start"
     } else {
         "PostgreSQL is empty: restore its data and the files with `conclave backup restore` before the first start"
@@ -104,10 +106,11 @@ pub(super) async fn restore(node: &NodeArgs, file: &Path, is_rehearsal: bool) ->
     let text = format!(
         "restored {summary}\nthis node is now the only member, as node {}; {} must never start again with their \
          old data\n{next_step}\nstart the node with `conclave manager --config {}`, then add nodes with \
-         `conclave cluster join-token create`",
+         `conclave cluster join-token create`\n{}",
         restored.node,
         format_names(&restored.removed_nodes),
-        node.config.display()
+        node.config.display(),
+        crate::backup::CLAIM_ADVICE
     );
     node.print_result(&value, &text);
     Ok(())
@@ -127,7 +130,7 @@ pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool) -> Result<()> {
     let peer_address = conclave_net::host_port(&config.node.address, config.ports.peer);
     let mut stopped = salvage_state(&config).await?;
     if stopped.is_damaged() && config.external_database.is_none() {
-        let database = crate::backup::open_database(&config)?;
+        let database = open_database(&config)?;
         if database.has_data() {
             let (system_id, timeline) = database.identity().await?;
             stopped.adopt_database(system_id, timeline);
@@ -161,63 +164,6 @@ pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool) -> Result<()> {
         "damage": recovered.damage,
     });
     node.print_result(&value, &text);
-    Ok(())
-}
-
-/// Reads the state of this stopped node, without the damaged entries of its Raft log.
-pub(crate) async fn salvage_state(config: &NodeConfig) -> Result<StoppedNode> {
-    let ports = conclave_node::advertised_ports(config);
-    Ok(StoppedNode::salvage(&config.data_dir, &config.node.address, ports).await?)
-}
-
-/// Prepares and locks the data directory of a node that has no cluster yet.
-pub(crate) async fn lock_new_data_dir(config: &NodeConfig) -> Result<DataDirectoryLock> {
-    ensure_not_running(config).await?;
-    ensure_unused(&config.data_dir)?;
-    lifecycle::prepare_data_dir(config)?;
-    DataDirectoryLock::acquire(&config.data_dir)
-}
-
-/// Locks the data directory of a stopped node. The lock is held until the returned value is dropped.
-pub(crate) async fn lock_stopped_data_dir(config: &NodeConfig) -> Result<DataDirectoryLock> {
-    identity(config)?;
-    ensure_not_running(config).await?;
-    DataDirectoryLock::acquire(&config.data_dir)
-}
-
-/// Fails if the manager is running, because it would continue with its in-memory state.
-async fn ensure_not_running(config: &NodeConfig) -> Result<()> {
-    let address = std::net::SocketAddr::new(config.listen_address(), config.ports.peer);
-    match TcpListener::bind(address).await {
-        Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => conclave_node::check_settings(config)?,
-        Err(error) => bail!("cannot listen on {address} ({error}): stop this node's manager first"),
-        Ok(_) => {}
-    }
-    Ok(())
-}
-
-/// Fails if the data directory is in use, because the database or files of another incarnation would be mistaken for
-/// those of the restored cluster. Leftovers of an interrupted restore are allowed. An existing identity is rejected
-/// later, with a specific error.
-fn ensure_unused(data_dir: &Path) -> Result<()> {
-    let entries = match std::fs::read_dir(data_dir) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        entries => entries.with_context(|| format!("list {}", data_dir.display()))?,
-    };
-    for entry in entries {
-        let name = entry
-            .with_context(|| format!("list {}", data_dir.display()))?
-            .file_name();
-        let is_empty_database = name == "postgres" && !data_dir.join("postgres/data").exists();
-        if !is_empty_database && name != "raft" && name != "identity" && name != "manager.lock" {
-            bail!(
-                "{} already contains {}: a cluster must be restored on a new node; wipe the directory first to \
-                 reuse it",
-                data_dir.display(),
-                name.display()
-            );
-        }
-    }
     Ok(())
 }
 

@@ -104,6 +104,7 @@ pub(super) async fn run(command: AcceptCommand) -> Result<()> {
         node.print_result(&json!({"accepted": false, "cause": null}), text);
         return Ok(());
     };
+    ensure!(verdict != Verdict::OtherServer, "{cause}. {}", code.remedy());
     let effects = Effects::read(node, &state, &store, &found).await?;
     let needs_force = verdict != Verdict::Outdated;
     let outcome = if command.confirm {

@@ -11,13 +11,13 @@ use std::time::Duration;
 use anyhow::Result;
 use conclave_backup::{
     Archive, ArchiveOptions, ArchivedDatabase, BackupError, BackupTarget, CheckedTarget, CreateOptions, Manifest,
-    OwnerNameFn, Programs, Schedule, ShutdownFlush,
+    OwnerNameFn, Schedule, ShutdownFlush,
 };
 use conclave_config::{BackupSection, NodeConfig};
 use conclave_consensus::{Consensus, cluster_incarnation};
 use conclave_filesync::FileSync;
 use conclave_net::NodeIdentity;
-use conclave_postgres::{Database, REPLICATION_USER};
+use conclave_postgres::{Database, Launcher, REPLICATION_USER};
 use conclave_runtime::account::Account;
 use conclave_runtime::{Live, Tasks};
 use conclave_store::Store;
@@ -48,7 +48,7 @@ pub fn backup_options(
     owner: String,
 ) -> Result<CreateOptions, BackupError> {
     let bin = conclave_postgres::programs_dir(&config.data_dir, config.postgres_bin_dir.as_deref());
-    let programs = Programs {
+    let programs = Launcher {
         bin: bin.map_err(|error| BackupError::Other(error.to_string()))?,
         account: Account::for_children(&config.accounts.postgres)?,
     };
@@ -70,7 +70,7 @@ pub fn backup_options(
 ///
 /// # Errors
 /// Fails if that version or PostgreSQL's account is missing. The message names the package.
-pub fn programs_for(config: &NodeConfig, backup: &Manifest) -> Result<Programs> {
+pub fn programs_for(config: &NodeConfig, backup: &Manifest) -> Result<Launcher> {
     anyhow::ensure!(
         backup.has_database(),
         "backup {} has only files and keys: add the cluster's `external_database` section to the configuration",
@@ -87,7 +87,7 @@ pub fn programs_for(config: &NodeConfig, backup: &Manifest) -> Result<Programs> 
         );
     };
     let account = Account::for_children(&config.accounts.postgres)?;
-    Ok(Programs { bin, account })
+    Ok(Launcher { bin, account })
 }
 
 /// Parses `backup.schedule` and `backup.verify_schedule`.

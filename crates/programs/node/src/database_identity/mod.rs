@@ -1,11 +1,12 @@
 //! Proves that the database is this cluster's, and current (docs/operations/database-identity.md).
 //!
-//! `verdict` and `file_plan` decide without I/O. `guard` applies the verdict to every connection of the store,
+//! `verdict`, `server` and `file_plan` decide without I/O. `guard` applies the verdict to every connection,
 //! `verification` establishes the verdict and carries out an operator's acceptance, and `renewal` advances the token.
 
 mod file_plan;
 mod guard;
 mod renewal;
+mod server;
 mod verdict;
 mod verification;
 

@@ -17,6 +17,8 @@ pub enum Verdict {
     Unclaimed,
     /// The database is this cluster's, but lacks commits that the cluster has seen.
     Outdated,
+    /// The database is a copy of the cluster's, on a server that the other nodes do not use.
+    OtherServer,
     Empty,
     /// The database belongs to the cluster with this ID, or to an unknown one.
     Foreign(Option<String>),
@@ -30,6 +32,10 @@ impl Verdict {
             Self::Outdated => (
                 CauseCode::DatabaseWentBack,
                 "went back in time: it lacks changes that this cluster has committed".to_owned(),
+            ),
+            Self::OtherServer => (
+                CauseCode::DatabaseDiffers,
+                "is on another server than the one that most nodes have last reached".to_owned(),
             ),
             Self::Empty => (
                 CauseCode::DatabaseEmpty,
@@ -55,6 +61,8 @@ pub struct ExpectedDatabase {
     pub(super) cluster_id: String,
     /// The newest token that the cluster has recorded.
     pub(super) token: Option<DatabaseToken>,
+    /// The server of an external database.
+    server: Option<String>,
     /// Whether a release that records no token may have run this cluster.
     is_upgrading: bool,
     /// Whether the file store shows that the cluster has used a database. It is only set if there is no token.
@@ -80,6 +88,7 @@ impl ExpectedDatabase {
         Ok(Self {
             cluster_id: state.facts().map(|facts| facts.cluster_id.clone()).unwrap_or_default(),
             token,
+            server: super::server::recorded(state)?,
             is_upgrading: !state.supports(Feature::DatabaseIdentity),
             has_uploads: token.is_none() && has_uploads(state.files()),
         })
@@ -95,6 +104,9 @@ impl ExpectedDatabase {
             DatabaseIdentity::Unmarked => Verdict::Foreign(None),
             DatabaseIdentity::Marked(row) if row.cluster_id != self.cluster_id => {
                 Verdict::Foreign(Some(row.cluster_id.clone()))
+            }
+            DatabaseIdentity::Marked(row) if self.server.as_ref().is_some_and(|server| *server != row.server) => {
+                Verdict::OtherServer
             }
             DatabaseIdentity::Marked(row) => {
                 let token = self.token.unwrap_or_default();
@@ -120,6 +132,7 @@ mod tests {
             lineage: token.lineage,
             counter: token.counter,
             is_outdated: false,
+            server: "first".into(),
         })
     }
 
@@ -154,6 +167,18 @@ mod tests {
                 expected.judge(&marked("theirs", first)),
                 Verdict::Foreign(Some("theirs".into()))
             );
+        }
+    }
+
+    #[test]
+    fn an_equal_copy_on_another_server_is_refused() {
+        let token = DatabaseToken::default();
+        for (server, verdict) in [("first", Verdict::Current), ("second", Verdict::OtherServer)] {
+            let expected = ExpectedDatabase {
+                server: Some(server.into()),
+                ..expecting(Some(token))
+            };
+            assert_eq!(expected.judge(&marked("ours", token)), verdict);
         }
     }
 

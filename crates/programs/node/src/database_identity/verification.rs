@@ -2,6 +2,7 @@
 //!
 //! A round does no I/O while the database is current and no connection has contradicted that.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use conclave_store::{DatabaseIdentity, IdentityGuard, SchemaRelease, Store};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::{DatabaseGuard, ExpectedDatabase, FilePlan, Verdict};
+use super::{DatabaseGuard, ExpectedDatabase, FilePlan, Verdict, server};
 use crate::bootstrap;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -36,6 +37,8 @@ pub(crate) struct Verification {
     pub(crate) files: FileSync,
     pub(crate) release: SchemaRelease,
     pub(crate) is_managed: bool,
+    /// The other nodes' servers that this node has made outdated.
+    pub(crate) fenced_servers: BTreeSet<String>,
 }
 
 /// The cluster state, and the database's identity as a new connection has read it afterwards.
@@ -65,7 +68,9 @@ impl Work for Verification {
     async fn round(&mut self) -> RoundResult {
         let is_contradicted = self.guard.is_contradicted.swap(false, Ordering::SeqCst);
         let state = self.consensus.state().borrow().clone();
-        if self.guard.is_current() && !is_contradicted && !has_unfinished_work(&state) {
+        let must_report = !self.is_managed && server::must_report(&state, self.consensus.me());
+        if self.guard.is_current() && !is_contradicted && !must_report && !has_unfinished_work(&state) {
+            self.fence_other_servers(&state).await?;
             return Ok(Round::Done);
         }
         let result = self.verify().await;
@@ -104,7 +109,14 @@ impl Verification {
 
     async fn verify(&self) -> Result<Round> {
         let seen = self.observe().await?;
+        if self.report_server(&seen).await? {
+            return Ok(Round::More);
+        }
         let verdict = seen.expected.judge(&seen.found);
+        if verdict == Verdict::OtherServer {
+            self.guard.set_verdict(Some(verdict));
+            return Ok(Round::Done);
+        }
         if verdict == Verdict::Current {
             self.guard.set_verdict(Some(verdict));
             self.end_hold(&seen).await?;
@@ -136,6 +148,34 @@ impl Verification {
         }
         self.guard.set_verdict(Some(verdict));
         Ok(Round::Done)
+    }
+
+    /// Tells the cluster which server this node reaches. Returns whether that has changed the cluster state.
+    async fn report_server(&self, seen: &Observation) -> Result<bool> {
+        let DatabaseIdentity::Marked(row) = &seen.found else {
+            return Ok(false);
+        };
+        if self.is_managed || row.cluster_id != seen.expected.cluster_id {
+            return Ok(false);
+        }
+        let Some(command) = server::next_command(&seen.state, self.consensus.me(), &row.server)? else {
+            return Ok(false);
+        };
+        self.consensus.propose(command).await?;
+        // The next round must judge the database, even if this node's verdict is still that it is current.
+        self.guard.is_contradicted.store(true, Ordering::SeqCst);
+        Ok(true)
+    }
+
+    /// Renews the token when another node has reached a copy. That copy lacks the writes that this node still accepts,
+    /// so it must count as outdated if a majority moves to it later.
+    async fn fence_other_servers(&mut self, state: &ClusterState) -> Result<()> {
+        let others = server::other_servers(state);
+        if !others.is_subset(&self.fenced_servers) {
+            with_timeout(self.store.identity_renew()).await??;
+            self.fenced_servers = others;
+        }
+        Ok(())
     }
 
     async fn propose(&self, seen: &Observation, command: Command) -> Result<()> {

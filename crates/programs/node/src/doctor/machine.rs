@@ -62,16 +62,12 @@ pub(super) fn certificate(config: &NodeConfig) -> Option<Check> {
 pub(super) fn programs(config: &NodeConfig) -> Vec<Check> {
     let postgres = || {
         let dir = conclave_postgres::programs_dir(&config.data_dir, config.postgres_bin_dir.as_deref())?;
-        let line = output_of(dir.join("postgres"), &["--version"])?;
-        let major = line
-            .split_whitespace()
-            .nth(2)
-            .and_then(|version| version.split('.').next()?.parse::<u32>().ok());
+        let conclave_postgres::ProgramVersion { major, description } = conclave_postgres::ProgramVersion::of(&dir)?;
         ensure!(
-            major.is_none_or(|major| major >= MIN_POSTGRES_VERSION),
-            "{line}: install version {MIN_POSTGRES_VERSION} or newer"
+            major >= MIN_POSTGRES_VERSION,
+            "{description}: install version {MIN_POSTGRES_VERSION} or newer"
         );
-        Ok(line)
+        Ok(description)
     };
     let rabbitmq = conclave_messaging::installed_rabbitmq(&config.data_dir, config.rabbitmq_dir.as_deref());
     let influxdb = || {

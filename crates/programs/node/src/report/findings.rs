@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use conclave_cluster_state::ClusterState;
-use conclave_net::Validity;
+use conclave_net::{CA_RENEWAL_NOTICE, Validity};
 use conclave_runtime::clock;
 use conclave_status::details::{
     ArchiveDetails, BrokerDetails, CertificateDetails, ConfigurationDetails, DiskDetails, ExecutorDetails,
@@ -63,7 +63,11 @@ impl HealthReporter {
             expires_in_seconds: Some(validity.until.duration_since(now).as_secs()),
             operator_until: operators.map(|validity| validity.until),
         };
-        let problem = own_problem.or_else(|| operator_certificate_problem(operators?, now));
+        // The component `configuration` reports a setting that cannot be decoded.
+        let authority = self.consensus.state().borrow().client_facing_ca().ok().flatten();
+        let problem = own_problem
+            .or_else(|| operator_certificate_problem(operators?, now))
+            .or_else(|| renewed_authority_problem(authority?.previous_until?, now));
         Finding::new("certificate renewal", problem, details)
     }
 
@@ -399,6 +403,14 @@ fn own_certificate_problem(validity: Validity, now: Timestamp) -> Option<Problem
             validity.until
         );
         (CauseCode::CertificateExpiring, cause)
+    })
+}
+
+fn renewed_authority_problem(previous_until: Timestamp, now: Timestamp) -> Option<Problem> {
+    // A clock that was ahead may have renewed the CA years early.
+    (now >= previous_until - CA_RENEWAL_NOTICE).then(|| {
+        let cause = format!("the CA was renewed, and clients can use an older ca.pem only until {previous_until}");
+        (CauseCode::AuthorityRenewed, cause)
     })
 }
 

@@ -4,6 +4,7 @@ mod agreement;
 mod hooks;
 mod live;
 mod restart;
+pub mod sources;
 mod stored;
 mod sync;
 

@@ -72,6 +72,7 @@ pub async fn serve_standalone_api(config: &NodeConfig, program: &Path, store: St
         drained_managers: constant(Vec::new(), tasks),
         brokers: constant(Vec::new(), tasks),
         networks: constant(Default::default(), tasks),
+        is_copy: constant(false, tasks),
         lost_entry_dirs: &Vec::new,
     };
     let application = Application::start(&inputs, cluster, WorkerStart::OnFirstOperation).await?;

@@ -50,6 +50,7 @@ pub(super) async fn start(
         drained_managers: view::drained_managers(consensus, services),
         brokers,
         networks: view::agent_networks(consensus, services),
+        is_copy: view::is_copy(consensus, services),
         lost_entry_dirs: &|| consensus.lost_entry_dirs(),
     };
     let inputs = application_inputs(startup, storage);

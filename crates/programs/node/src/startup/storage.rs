@@ -167,6 +167,7 @@ fn start_schema_migrations(
         files: files.clone(),
         release: release.clone(),
         is_managed: managed.is_some(),
+        fenced_servers: Default::default(),
     };
     let schema = bootstrap::start(verification, managed, services);
     let upgrades = UpgradeDriver {

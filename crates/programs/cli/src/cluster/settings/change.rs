@@ -17,10 +17,10 @@ use conclave_types::Feature;
 use nix::unistd::{Uid, User};
 use serde_json::{Value, json};
 
-use super::sources::{is_target_access, read_source};
 use super::{cluster_key, postgres, rollout};
 use crate::cluster::{NodeArgs, identity, virtual_ip};
 use crate::state_copy::fetch_state;
+use conclave_node::settings::sources::{is_target_access, read_source};
 
 /// The smallest configuration file with which a node can join.
 const NEW_NODE: &str = "node: {name: new, address: 127.0.0.1}\ndata_dir: /var/lib/conclave";

@@ -6,19 +6,18 @@ mod new_node;
 mod postgres;
 mod rollout;
 mod show;
-mod sources;
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
 use conclave_config::Key;
+use conclave_node::settings::sources::{self, import_from_file};
 use serde_json::{Value, json};
 
 use super::{NodeArgs, identity};
 pub(crate) use change::{Change, ChangeArgs, TargetCheck};
-pub(crate) use new_node::{after_state_restore, for_restored_node, join, warn_about_ignored_target};
-pub(crate) use sources::import_from_file;
+pub(crate) use new_node::{after_state_restore, join};
 
 #[derive(Subcommand)]
 pub(crate) enum SettingsCommand {

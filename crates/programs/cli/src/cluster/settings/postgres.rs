@@ -1,7 +1,5 @@
 //! Manages PostgreSQL parameters for the whole cluster.
 
-use std::process::Command;
-
 use anyhow::{Context, Result, bail};
 use conclave_cluster_state::settings::POSTGRES_PARAMETER;
 use conclave_config::NodeConfig;
@@ -49,7 +47,7 @@ fn validate_with_postgres(config: &NodeConfig, name: &str, value: &str) -> Resul
     std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
     let file = dir.join("postgresql.conf");
     std::fs::write(&file, "").with_context(|| format!("write {}", file.display()))?;
-    let output = Command::new(bin.join("postgres"))
+    let output = conclave_postgres::server_inquiry(&bin)
         .args(["-C", name, "-c", &format!("{name}={value}"), "-D"])
         .arg(&dir)
         .output()

@@ -5,10 +5,11 @@ use std::os::unix::ffi::OsStringExt;
 
 use anyhow::{Context, Result};
 use conclave_config::{ConfigFile, Key, ValueSource};
-use conclave_node::settings::{ClusterSettings, read_file};
+
+use super::{ClusterSettings, read_file};
 
 /// Reads a path, `env:VARIABLE`, or standard input for `-`.
-pub(super) fn read_source(source: &str) -> Result<Vec<u8>> {
+pub fn read_source(source: &str) -> Result<Vec<u8>> {
     if source == "-" {
         return read_file(std::io::stdin()).context("failed to read standard input");
     }
@@ -22,17 +23,17 @@ pub(super) fn read_source(source: &str) -> Result<Vec<u8>> {
 }
 
 /// Returns whether nodes follow the changes of a key's file. An imported copy would silently stop following them.
-pub(super) fn is_reloaded_file(key: &str) -> bool {
+pub fn is_reloaded_file(key: &str) -> bool {
     key.starts_with("tls.") || key == "workflows.hooks_file"
 }
 
 /// Returns whether a key says where the backups are, or how a node reaches them.
-pub(super) fn is_target_access(key: &str) -> bool {
+pub fn is_target_access(key: &str) -> bool {
     key == "backup.target" || key.starts_with("backup.s3.")
 }
 
 /// Copies the selected cluster-wide keys whose effective value comes from a node's file.
-pub(crate) fn import_from_file(
+pub fn import_from_file(
     settings: &mut ClusterSettings,
     file: &ConfigFile,
     is_selected: fn(&str) -> bool,

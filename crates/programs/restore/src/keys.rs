@@ -1,4 +1,4 @@
-//! The part of `conclave backup restore` that checks whether the restored cluster can decrypt its secrets.
+//! Checks whether the restored cluster can decrypt its secrets.
 
 use anyhow::Result;
 use conclave_backup::{BackupError, BackupRepository, state};
@@ -9,13 +9,15 @@ use conclave_secrets::undecryptable_values;
 use conclave_store::RecoveredStore;
 
 /// The archived keys of a cluster, and the timeline that a restore follows.
-pub(super) struct KeyArchive<'a> {
-    pub(super) repository: &'a BackupRepository,
-    pub(super) system_id: &'a str,
-    pub(super) timeline: u32,
+pub(crate) struct KeyArchive<'a> {
+    pub(crate) repository: &'a BackupRepository,
+    pub(crate) system_id: &'a str,
+    pub(crate) timeline: u32,
+    pub(crate) warn: fn(&str),
 }
 
-pub(super) fn describe_skipped(count: usize) -> String {
+/// Describes the newer versions of the keys that could not be used.
+pub fn describe_skipped(count: usize) -> String {
     format!(
         "{count} newer versions of the cluster's keys are damaged or have another passphrase, so an older one was used"
     )
@@ -23,7 +25,7 @@ pub(super) fn describe_skipped(count: usize) -> String {
 
 /// Describes the values that the node's keys cannot decrypt. If the target has further keys of the same cluster, they
 /// are added to `stopped` first.
-pub(super) async fn check(
+pub(crate) async fn check(
     store: &RecoveredStore,
     source: &KeyArchive<'_>,
     stopped: &mut StoppedNode,
@@ -49,7 +51,7 @@ async fn add_archived_keys(
 ) -> Result<()> {
     let archived = match state::read_keys_until(source.repository, source.system_id, timeline).await {
         Err(error @ (BackupError::Passphrase { .. } | BackupError::Damaged { .. })) => {
-            eprintln!("warning: failed to read the archived keys: {error}");
+            (source.warn)(&format!("failed to read the archived keys: {error}"));
             return Ok(());
         }
         keys => keys?.backup,

@@ -1,0 +1,75 @@
+//! Finds a node's backup target, and a database in it.
+
+use anyhow::{Result, bail};
+use conclave_backup::{BackupRepository, BackupTarget};
+use conclave_config::NodeConfig;
+
+/// Returns the target in a node's configuration.
+pub fn configured_target(config: &NodeConfig) -> Result<BackupTarget> {
+    // An account that cannot read the node's state would see an empty target instead of an error.
+    let state = config.data_dir.join("raft");
+    if let Err(error) = state.read_dir()
+        && error.kind() == std::io::ErrorKind::PermissionDenied
+    {
+        bail!(
+            "failed to read {}: {error}; run this as root or as the manager's account",
+            state.display()
+        );
+    }
+    let Some(backup) = &config.backup else {
+        bail!(
+            "no backup target is configured: run `conclave backup configure`, or set `backup.target` in the \
+             configuration file of a new machine (docs/operations/backup.md)"
+        );
+    };
+    Ok(BackupTarget::new(backup)?)
+}
+
+/// Describes a database by its newest backup. Each upgrade of PostgreSQL begins a new database in the target.
+async fn describe_database(repository: &BackupRepository, system_id: &str) -> String {
+    let contents = match repository.base_backups(system_id).await {
+        Ok(contents) => contents,
+        Err(error) => return error.to_string(),
+    };
+    match contents.inventory.backups.values().max_by_key(|backup| backup.ended_at) {
+        Some(newest) => format!(
+            "cluster {}, PostgreSQL {}, newest backup {}",
+            newest.cluster_id, newest.postgres_version, newest.id
+        ),
+        None => "no complete backup".to_owned(),
+    }
+}
+
+/// Returns the system identifier of the database to use: the requested one, this cluster's, or the only one in the
+/// repository.
+pub async fn choose_database(
+    repository: &BackupRepository,
+    requested: Option<String>,
+    current: Option<&str>,
+) -> Result<String> {
+    let stored = repository.databases().await?;
+    if let Some(requested) = requested {
+        if !stored.contains(&requested) {
+            bail!(
+                "the backup target has no database {requested}; it has: {}",
+                stored.join(", ")
+            );
+        }
+        return Ok(requested);
+    }
+    if let Some(current) = current.filter(|current| stored.iter().any(|stored| stored == current)) {
+        return Ok(current.to_owned());
+    }
+    match stored.as_slice() {
+        [] => bail!("the backup target is empty: check that it is mounted, or run `conclave backup create`"),
+        [only] => Ok(only.clone()),
+        several => {
+            let mut choices = String::new();
+            for system_id in several {
+                let description = describe_database(repository, system_id).await;
+                choices.push_str(&format!("\n  {system_id}: {description}"));
+            }
+            bail!("the backup target holds several databases: use --database to choose one of these:{choices}")
+        }
+    }
+}
