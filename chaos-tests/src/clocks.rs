@@ -33,11 +33,26 @@ pub fn write_wrapper(program: &Path, dir: &Path) -> PathBuf {
         library = library.display(),
         program = program.display(),
     );
-    let wrapper = dir.join("conclave-with-clock");
-    std::fs::write(&wrapper, text).expect("failed to write the wrapper script");
-    std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o755))
+    write_script(&dir.join("conclave-with-clock"), &text)
+}
+
+/// Writes a wrapper script that runs every command this many days in the past, and returns its path.
+pub(crate) fn write_past_wrapper(program: &Path, wrapper: &Path, days: u32) -> PathBuf {
+    let library = find_libfaketime().expect("libfaketime is not installed: run `deploy/test`");
+    remove_stale_faketime_files();
+    let text = format!(
+        "#!/bin/sh\nFAKETIME=-{days}d FAKETIME_DONT_FAKE_MONOTONIC=1 LD_PRELOAD={} exec {} \"$@\"\n",
+        library.display(),
+        program.display(),
+    );
+    write_script(wrapper, &text)
+}
+
+fn write_script(path: &Path, text: &str) -> PathBuf {
+    std::fs::write(path, text).expect("failed to write the wrapper script");
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
         .expect("failed to make the wrapper script executable");
-    wrapper
+    path.to_owned()
 }
 
 /// Sets the clock offset, in seconds, of the node in the given directory. A negative offset sets the clock back.

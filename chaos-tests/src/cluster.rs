@@ -245,7 +245,7 @@ impl TestCluster {
     /// Takes ownership of the cluster that was started in `dir`, so that it is cleaned up, and waits until it is
     /// healthy.
     pub(crate) async fn adopt_and_wait(
-        started: Result<LocalCluster, UpError>,
+        started: Result<LocalCluster, impl std::fmt::Display>,
         dir: tempfile::TempDir,
         disks: Vec<PathBuf>,
         addresses: AddressLock,

@@ -64,7 +64,11 @@ impl DatabaseAccess {
             tls: MakeRustlsConnect::new(user_client(&identity.ca_bundle).expect("TLS")),
             nodes: nodes.collect(),
         };
-        let create_role = format!("CREATE ROLE {USER} LOGIN SUPERUSER PASSWORD '{}'", access.password());
+        let create_role = format!(
+            "DO $$ BEGIN CREATE ROLE {USER} LOGIN SUPERUSER PASSWORD '{}';
+                EXCEPTION WHEN duplicate_object THEN NULL; END $$",
+            access.password()
+        );
         let created = poll_until(CHECK_TIMEOUT, || async {
             for number in access.node_numbers() {
                 let server = access.connect_directly(number).await.ok()?;

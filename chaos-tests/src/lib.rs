@@ -3,6 +3,7 @@
 //! The tests in `tests/` kill nodes and check what clients observe. They use only the executables and the public APIs.
 
 mod addresses;
+pub mod aged;
 pub mod agent_host;
 mod api;
 pub mod benchmark;

@@ -1,35 +1,54 @@
 //! The Conclave benchmark subject: a cluster of three managers.
 
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
 use conclave_chaos_tests::benchmark::{self, Silent};
 use conclave_chaos_tests::hosts::{FIRST_HOST, Hosts};
 use conclave_chaos_tests::ledger::DatabaseAccess;
+use conclave_chaos_tests::{aged, poll_until};
 use conclave_localcluster::{LocalCluster, Signal};
 use tokio_postgres::Config;
 
+use crate::SubjectKind;
 use crate::subject::{NODES, RecoveryMethod, Subject, WAIT_TIMEOUT, log_length, read_log_from};
 
 /// A cluster of complete managers, including the broker, the REST API and workflows.
 pub struct Conclave {
     cluster: LocalCluster,
     access: DatabaseAccess,
+    kind: SubjectKind,
+    target: Option<PathBuf>,
 }
 
 impl Conclave {
     /// Starts the cluster and waits until it is healthy.
-    pub async fn start(dir: &Path, program: PathBuf, hosts: &Hosts) -> Result<Self> {
-        let spec = benchmark::three_nodes(dir.join("cluster"), program, serde_json::Map::new());
+    pub async fn start(kind: SubjectKind, dir: &Path, program: PathBuf, hosts: &Hosts) -> Result<Self> {
+        let mut spec = benchmark::three_nodes(dir.join("cluster"), program, serde_json::Map::new());
+        let target = (kind != SubjectKind::Conclave).then(|| dir.join("backups"));
+        if let Some(target) = &target {
+            // A schedule creates the first backup at once.
+            let backup = serde_json::json!({"target": target, "schedule": "0 0 29 2 *"});
+            spec.config.insert("backup".into(), backup);
+        }
         let outcome = async {
-            let cluster = LocalCluster::up_in_namespaces(&spec, FIRST_HOST, &hosts.namespaces(), &Silent).await?;
+            let cluster = match kind {
+                SubjectKind::Aged => aged::start(&spec, FIRST_HOST, &hosts.namespaces()).await?,
+                _ => LocalCluster::up_in_namespaces(&spec, FIRST_HOST, &hosts.namespaces(), &Silent).await?,
+            };
             cluster.wait_healthy(1, WAIT_TIMEOUT).await?;
             Ok(cluster)
         };
         match outcome.await {
             Ok(cluster) => {
                 let access = DatabaseAccess::new(&cluster).await;
-                Ok(Self { cluster, access })
+                Ok(Self {
+                    cluster,
+                    access,
+                    kind,
+                    target,
+                })
             }
             Err(error) => {
                 if let Ok(partial) = LocalCluster::load(&spec.dir) {
@@ -47,7 +66,11 @@ impl Conclave {
 
 impl Subject for Conclave {
     fn name(&self) -> &str {
-        "Conclave"
+        match self.kind {
+            SubjectKind::Archiving => "Conclave with backups",
+            SubjectKind::Aged => "Conclave with backups, aged",
+            _ => "Conclave",
+        }
     }
 
     fn primary_config(&self, node: u8) -> Config {
@@ -114,6 +137,17 @@ impl Subject for Conclave {
         } else {
             RecoveryMethod::Plain
         }
+    }
+
+    async fn archiving_started_at(&self, primary: u8) -> Result<Option<SystemTime>> {
+        let Some(target) = &self.target else { return Ok(None) };
+        // A primary stores its timeline's history when it has finished comparing the target with its WAL.
+        let sql = "SELECT system_identifier || '/wal/' || left(pg_walfile_name(pg_current_wal_lsn()), 8) || '.history'
+            FROM pg_control_system()";
+        let server = self.access.connect_directly(primary).await?;
+        let history = target.join(server.query_one(sql, &[]).await?.get::<_, &str>(0));
+        let stored = poll_until(WAIT_TIMEOUT, || async { history.metadata().ok() }).await;
+        Ok(Some(stored.context("archiving did not resume")?.modified()?))
     }
 
     async fn stop(&mut self) -> Result<()> {

@@ -54,6 +54,10 @@ struct Arguments {
 enum SubjectKind {
     Conclave,
     Patroni,
+    /// A new cluster with backups.
+    Archiving,
+    /// An aged cluster with backups.
+    Aged,
 }
 
 fn main() -> Result<()> {
@@ -68,8 +72,8 @@ fn main() -> Result<()> {
         let dir = benchmark::directory_in(&std::env::temp_dir())?;
         let outcome = runtime.block_on(async {
             match kind {
-                SubjectKind::Conclave => {
-                    let subject = Conclave::start(dir.path(), program.clone(), &hosts).await?;
+                SubjectKind::Conclave | SubjectKind::Archiving | SubjectKind::Aged => {
+                    let subject = Conclave::start(*kind, dir.path(), program.clone(), &hosts).await?;
                     run_all_faults(subject, &hosts, &arguments, arguments.trials).await
                 }
                 SubjectKind::Patroni => {

@@ -1,6 +1,6 @@
 //! The interface to a system under test, which keeps three PostgreSQL servers highly available.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use tokio_postgres::Config;
@@ -53,6 +53,11 @@ pub trait Subject {
 
     /// Determines how a node rejoined, from its log after the byte offset `offset`.
     fn recovery_method(&self, node: u8, offset: u64) -> RecoveryMethod;
+
+    /// Returns when a new primary began to archive its WAL, or `None` for a subject without backups.
+    async fn archiving_started_at(&self, _primary: u8) -> Result<Option<SystemTime>> {
+        Ok(None)
+    }
 
     /// Stops all nodes.
     async fn stop(&mut self) -> Result<()>;

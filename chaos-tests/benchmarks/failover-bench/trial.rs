@@ -1,7 +1,7 @@
 //! Runs one trial: injects a fault, and measures its effect on clients and the time to recover.
 
 use std::fmt;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result};
 use conclave_chaos_tests::hosts::Hosts;
@@ -52,6 +52,8 @@ pub struct Trial {
     /// The time from the old primary's restart, the end of the partition or the switchover until it was a streaming
     /// standby, and the method it used.
     recovery: Option<(Duration, RecoveryMethod)>,
+    /// The time from the fault until a new primary archived its WAL.
+    archiving_delay: Option<Duration>,
     acknowledged: usize,
     /// Number of lost writes that had been acknowledged to clients on the surviving nodes.
     lost: usize,
@@ -90,6 +92,7 @@ pub async fn run<S: Subject>(subject: &mut S, hosts: &Hosts, clients: &Clients, 
     clients.take_writes();
     let log_offset = subject.log_offset(primary);
     let injected_at = Instant::now();
+    let injection_time = SystemTime::from(conclave_runtime::clock::now());
     match fault {
         Fault::Node => subject.kill_node(primary).await?,
         Fault::Postgres => subject.kill_postgres(primary)?,
@@ -129,7 +132,14 @@ pub async fn run<S: Subject>(subject: &mut S, hosts: &Hosts, clients: &Clients, 
     let written = clients.take_writes();
     let mut lost = count_lost_writes(subject, &written).await?;
     let lost_on_old_primary = lost.remove(&primary).unwrap_or_default();
+    let new_primary = self::primary(subject).await?;
+    let mut archiving_delay = None;
+    if new_primary != primary {
+        let started_at = subject.archiving_started_at(new_primary).await?;
+        archiving_delay = started_at.map(|time| time.duration_since(injection_time)).transpose()?;
+    }
     Ok(Trial {
+        archiving_delay,
         gap,
         slowest: slowest.unwrap_or_default(),
         recovery,
@@ -202,6 +212,7 @@ impl Trials {
             "back_plain": seconds(&self.recovery_times(RecoveryMethod::Plain)),
             "back_rewind": seconds(&self.recovery_times(RecoveryMethod::Rewind)),
             "back_copy": seconds(&self.recovery_times(RecoveryMethod::Copy)),
+            "archiving_delay": seconds(&self.sample(|trial| trial.archiving_delay)),
             "acknowledged": count(|trial| trial.acknowledged),
             "lost": count(|trial| trial.lost),
             "lost_on_the_primarys_side": self.0.iter().map(|trial| trial.lost_on_old_primary).collect::<Vec<_>>(),
@@ -226,6 +237,7 @@ impl Trials {
         print_quantiles("rejoined by streaming", &self.recovery_times(RecoveryMethod::Plain));
         print_quantiles("rejoined by rewinding", &self.recovery_times(RecoveryMethod::Rewind));
         print_quantiles("rejoined by re-cloning", &self.recovery_times(RecoveryMethod::Copy));
+        print_quantiles("archiving resumed", &self.sample(|trial| trial.archiving_delay));
         let (lost, on_old_primary): (usize, usize) = self.0.iter().fold((0, 0), |sum, trial| {
             (sum.0 + trial.lost, sum.1 + trial.lost_on_old_primary)
         });

@@ -52,6 +52,14 @@ async fn check(testbed: &Testbed) {
     };
     conclave_chaos_tests::wait_for("the restored cluster", TIMEOUT, is_watching).await;
     new.conclave(1, &["backup", "hold", "cancel", "--all"]).unwrap();
+    new.conclave(1, &["backup", "hold", "release", "--all"]).unwrap();
+    let start = json!({"deployment_id": "app", "workflow_id": "install_new_agents"});
+    let refused = api.send("POST /executions", start).await;
+    let result = conclave_chaos_tests::Scripted::finish(&api.0, refused["id"].as_str().unwrap()).await;
+    assert!(
+        !result.succeeded && result.log.contains("conclave backup claim"),
+        "{result:?}"
+    );
     let firings = api.list(FIRINGS).await.len();
     new.conclave(1, &["backup", "claim"]).unwrap();
 

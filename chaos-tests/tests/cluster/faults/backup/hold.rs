@@ -160,6 +160,7 @@ async fn a_restored_copy_starts_nothing_until_it_is_claimed() {
 async fn a_copy_with_its_own_target_stays_held_until_it_is_released() {
     let production = Production::start().await;
     let test = &production.test;
+    let requests_before = production.webhook_requests.load(Ordering::Relaxed);
     run(test, 1, &["backup", "restore"]);
     let own = BackupDir::new();
     super::set_section(test, 1, &own.section(json!({})));
@@ -171,8 +172,14 @@ async fn a_copy_with_its_own_target_stays_held_until_it_is_released() {
     let cancelled = run(test, 1, &["backup", "hold", "cancel", "--all"]);
     assert_eq!(cancelled["disabled_schedules"][0]["id"], "tick");
     run(test, 1, &["backup", "hold", "release", "--all"]);
-    super::wait_for_causes(test, 1, &[]).await;
+    super::wait_for_causes(test, 1, &["cluster_unclaimed cluster/restore"]).await;
     let unfinished = "/executions?status=started&status=pending&status=queued";
     assert!(test.api(1).list(unfinished).await.is_empty());
     assert_eq!(production.runs_of("claimed"), 1);
+
+    // The cluster's webhooks wait for the claim.
+    let webhook_requests = || production.webhook_requests.load(Ordering::Relaxed);
+    assert_eq!(webhook_requests(), requests_before);
+    run(test, 1, &["backup", "claim"]);
+    wait_for_condition("a webhook", || webhook_requests() > requests_before).await;
 }

@@ -1,5 +1,6 @@
 //! Backups, snapshots and recovery.
 
+mod aged;
 mod boundaries;
 mod cluster_settings;
 mod complete;
@@ -13,6 +14,8 @@ mod full_target;
 mod hold;
 mod idle;
 mod keys;
+mod lifecycle_rules;
+mod one_history;
 mod reporting;
 mod snapshots;
 mod target;

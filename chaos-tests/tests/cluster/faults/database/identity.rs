@@ -47,6 +47,10 @@ impl Provider {
     }
 
     async fn start_cluster(&self) -> TestCluster {
+        TestCluster::one_with(self.config()).await
+    }
+
+    fn config(&self) -> serde_json::Map<String, Value> {
         let password_file = self.dir.path().join("password");
         std::fs::write(&password_file, TestPostgres::PASSWORD).unwrap();
         let external = json!({
@@ -55,7 +59,7 @@ impl Provider {
         });
         let mut config = database_only();
         config.insert("external_database".into(), external);
-        TestCluster::one_with(config).await
+        config
     }
 
     /// Saves the present data under one name, and continues with the data that has the other.
@@ -298,4 +302,38 @@ async fn managed_database_with_an_old_token_holds_all_nodes_and_their_executions
     let result = Scripted::finish(&client, &execution).await;
     assert!(result.succeeded, "{result:?}");
     app.run(&test.client(3), "[ -e started ]").await;
+}
+
+async fn move_node(test: &TestCluster, node: u8, from: &Provider, to: &Provider) {
+    test.stop(node).await;
+    let file = test.cluster.layout().node(node).config_file();
+    let text = std::fs::read_to_string(&file).unwrap();
+    let [old, new] = [from, to].map(|provider| format!("\"port\":{}", provider.server.port));
+    assert!(text.contains(&old), "{text}");
+    std::fs::write(file, text.replace(&old, &new)).unwrap();
+    test.cluster.start(node).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_never_write_to_two_copies_of_an_external_database() {
+    let mut original = Provider::start().await;
+    let mut copy = Provider::start().await;
+    let test = TestCluster::three_with(original.config()).await;
+    original.switch("copy", "copy");
+    let saved = original.dir.path().join("copy");
+    copy.switch("empty", saved.to_str().unwrap());
+    // A restarted server is the same database.
+    test.assert_status_matches_writes(&[1, 2, 3], &[]).await;
+
+    move_node(&test, 3, &original, &copy).await;
+    assert_eq!(test.wait_for_cause(1, "database_differs").await["what"], "node3/store");
+    test.assert_status_matches_writes(&[1, 2], &[3]).await;
+
+    // The copy lacks those writes, so a majority does not make it the cluster's database.
+    move_node(&test, 2, &original, &copy).await;
+    test.wait_for_cause(1, "database_went_back").await;
+    test.assert_status_matches_writes(&[], &[1, 2, 3]).await;
+    move_node(&test, 2, &copy, &original).await;
+    move_node(&test, 3, &copy, &original).await;
+    test.assert_status_matches_writes(&[1, 2, 3], &[]).await;
 }

@@ -2,6 +2,7 @@
 
 mod capabilities;
 mod handover;
+mod rehearsal;
 mod testbed;
 
 use std::process::Stdio;
