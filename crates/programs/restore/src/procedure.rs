@@ -126,15 +126,19 @@ impl Restore<'_> {
             let lock = lock_stopped_data_dir(config).await?;
             let stopped = salvage_state(config).await?;
             self.check_confirmed(&stopped)?;
+            self.ensure_cluster_stopped(&stopped).await?;
             existing = Some((lock, stopped));
         }
         let (mut database, source) = D::plan(&mut self, existing.as_ref().map(|(_, stopped)| stopped)).await?;
         let mut skipped_keys = 0;
         let (_lock, mut stopped) = match existing {
             Some(existing) => existing,
-            None => self.initialize::<D>(&source, &mut skipped_keys).await?,
+            None => {
+                let (lock, stopped) = self.initialize::<D>(&source, &mut skipped_keys).await?;
+                self.ensure_cluster_stopped(&stopped).await?;
+                (lock, stopped)
+            }
         };
-        self.ensure_cluster_stopped(&stopped).await?;
         let owner = self.repository.owner(&source.system_id).await?;
         let other_owner = owner.filter(|owner| *owner != cluster_incarnation(stopped.state()));
         let is_copy = stopped.state().is_copy();

@@ -3,7 +3,7 @@
 use conclave_chaos_tests::{TestCluster, aged};
 use serde_json::json;
 
-use super::{BackupDir, TIMEOUT, api, files_below, run, start, wait_for_recovery_point, wait_for_sql, wipe};
+use super::{BackupDir, TIMEOUT, api, files_below, run, start, wait_for, wait_for_recovery_point, wipe};
 
 fn history_files(directory: &std::path::Path) -> usize {
     let files = files_below(directory);
@@ -26,12 +26,15 @@ async fn an_aged_cluster_fails_over_and_is_restored_without_its_past_timelines()
     test.assert_status_matches_loss_of(1).await;
     start(&test, 1).await;
     test.cluster.wait_healthy(1, TIMEOUT).await.unwrap();
-    let primary = test.wait_for_recovery(1).await;
+    test.wait_for_recovery(1).await;
     let wal = test.cluster.node(1).data_dir.join("postgres/data/pg_wal");
     assert!(history_files(&wal) <= 3, "{} history files", history_files(&wal));
-    let access = conclave_chaos_tests::ledger::DatabaseAccess::new(&test.cluster).await;
-    let server = access.connect_directly(primary).await.unwrap();
-    wait_for_sql(&server, "pg_stat_get_vacuum_count('churn'::regclass) > 0").await;
+    let database = test.database(1);
+    let is_vacuumed = || async {
+        let rows = database.run("SELECT pg_stat_get_vacuum_count('churn'::regclass)").await;
+        rows.ok().filter(|counts| counts[0] != "0")
+    };
+    wait_for("a vacuum of the table", TIMEOUT, is_vacuumed).await;
 
     api(&test, 1, "PUT", "secrets/last", json!({"value": "kept"})).await;
     wait_for_recovery_point(&test, 1).await;

@@ -124,12 +124,19 @@ async fn database_is_restored_to_a_point_between_two_writes() {
     assert_eq!(rows(&test, 1).await, ["1", "2", "3", "4"]);
     test.stop(1).await;
     let first = ["restore", "--replace-database", "--to-lsn", &format_lsn(second)];
-    backup(&test, &first).unwrap_or_else(|error| test.fail(&error));
+    let restored = backup(&test, &first).unwrap_or_else(|error| test.fail(&error));
     test.cluster.start(1).await.unwrap();
     assert_eq!(rows(&test, 1).await, ["1", "2"]);
+    let has_new_backup = || async {
+        let list = backup(&test, &["list"]).ok()?;
+        let mut backups = list["databases"][0]["backups"].as_array()?.iter();
+        let is_new = |backup: &Value| backup["timeline"].as_u64() >= restored["timeline"].as_u64();
+        backups.any(is_new).then_some(())
+    };
+    wait_for("the backup after the restore", TIMEOUT, has_new_backup).await;
 
     let kept = backup(&test, &["create", "--keep", "1"]).unwrap_or_else(|error| test.fail(&error));
-    assert_eq!(kept["pruned"]["backups"].as_array().unwrap().len(), 1, "{kept}");
+    assert!(!kept["pruned"]["backups"].as_array().unwrap().is_empty(), "{kept}");
     let list = backup(&test, &["list"]).unwrap();
     let backups = list["databases"][0]["backups"].as_array().unwrap();
     assert_eq!(backups.len(), 1, "{list}");

@@ -54,9 +54,20 @@ fn spare_dir(test: &TestCluster) -> PathBuf {
 
 /// Runs a command on the third host, with a spare data directory and the name of node2.
 fn run_on_spare(test: &TestCluster, arguments: &[&str]) -> Result<Value, String> {
+    run_with_config(test, arguments, |config| {
+        config.data_dir = spare_dir(test);
+        config.node.name = "node2".into();
+    })
+}
+
+/// Runs a command on the third host, with a changed copy of its configuration.
+fn run_with_config(
+    test: &TestCluster,
+    arguments: &[&str],
+    change: impl FnOnce(&mut conclave_config::NodeConfig),
+) -> Result<Value, String> {
     let mut config = conclave_config::load(&test.cluster.layout().node(3).config_file()).unwrap();
-    config.data_dir = spare_dir(test);
-    config.node.name = "node2".into();
+    change(&mut config);
     let file = test.dir().join("spare.yaml");
     std::fs::write(&file, json!(config).to_string()).unwrap();
     let mut command = test.cluster.command(3);
@@ -76,7 +87,9 @@ fn run_on_spare(test: &TestCluster, arguments: &[&str]) -> Result<Value, String>
 fn check_offline_commands(test: &TestCluster) {
     assert_refused(test.conclave(3, RECOVER), "the majority is not lost");
     let in_place = ["backup", "restore", "--give-up-other-nodes", "--replace-database"];
-    assert_refused(test.conclave(3, &in_place), "the cluster is still running");
+    let section = serde_json::from_value(json!({"target": test.dir()})).unwrap();
+    let restored = run_with_config(test, &in_place, |config| config.backup = Some(section));
+    assert_refused(restored, "the cluster is still running");
 
     let spare = spare_dir(test);
     let original = test.cluster.node(2).data_dir;
