@@ -68,7 +68,10 @@ impl BackupRepository {
     }
 
     /// Checks that no other cluster owns a database's backups.
-    pub(crate) async fn check_owner(&self, system_id: &str, owner: &str) -> Result<(), BackupError> {
+    ///
+    /// # Errors
+    /// [`BackupError::Claimed`] if one does.
+    pub async fn check_owner(&self, system_id: &str, owner: &str) -> Result<(), BackupError> {
         self.compare_owner(self.owner(system_id).await?, owner)
     }
 

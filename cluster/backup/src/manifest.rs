@@ -70,8 +70,8 @@ pub enum UnusableReason {
          newer program"
     )]
     Newer(u32),
-    /// The manifest is corrupt.
-    #[error("its manifest is damaged: {0}")]
+    /// The manifest is corrupt, or a part cannot be read.
+    #[error("it is damaged: {0}")]
     Damaged(String),
 }
 

@@ -336,12 +336,19 @@ async fn unreadable_backups(repository: &BackupRepository, contents: &Repository
         .iter()
         .filter(|(_, reason)| matches!(reason, UnusableReason::Damaged(_)));
     let mut ids: Vec<String> = damaged.map(|(id, _)| id.clone()).collect();
-    // A lifecycle rule reaches the oldest backups first.
-    for backup in contents.inventory.backups.values() {
+    // A rule that goes by age reaches the oldest backups first, and a restore needs the newest one.
+    let mut backups = contents.inventory.backups.values();
+    if let Some(newest) = backups.next_back()
+        && repository.is_backup_cold(newest).await
+    {
+        ids.push(newest.id.clone());
+    }
+    for backup in backups {
         if !repository.is_backup_cold(backup).await {
             break;
         }
         ids.push(backup.id.clone());
     }
+    ids.sort();
     ids
 }

@@ -262,6 +262,7 @@ impl BackupRepository {
     /// Like [`Self::contents`], but the ranges of the timelines end with their last changes.
     pub(crate) async fn listing_with_histories(&self, system_id: &str) -> Result<RepositoryContents, BackupError> {
         let mut contents = self.listing(system_id).await?;
+        self.set_cold_backups_aside(&mut contents).await;
         let detached = self.detached_timelines(system_id).await?;
         let histories = &mut contents.inventory.histories;
         for timeline in contents.stored_histories.iter().rev().copied() {
@@ -279,6 +280,18 @@ impl BackupRepository {
             histories.insert(timeline, history.without_ancestors_of(&detached));
         }
         Ok(contents)
+    }
+
+    /// Makes the backups in cold storage count as damaged. A listing does not show which objects can be read.
+    async fn set_cold_backups_aside(&self, contents: &mut RepositoryContents) {
+        for (id, backup) in std::mem::take(&mut contents.inventory.backups) {
+            if self.is_backup_cold(&backup).await {
+                let reason = UnusableReason::Damaged("its data is in cold storage".into());
+                contents.unusable.insert(id, reason);
+            } else {
+                contents.inventory.backups.insert(id, backup);
+            }
+        }
     }
 
     /// Returns what the manifests and the names of the other objects show. The inventory has no histories.

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::backup::{KnownTarget, Unclaimed};
-use conclave_cluster_state::settings::{BACKUP_TARGET, RESTORE_HOLD, SettingError, UNCLAIMED};
+use conclave_cluster_state::settings::{BACKUP_TARGET, FORMER_INCARNATIONS, RESTORE_HOLD, SettingError, UNCLAIMED};
 use conclave_cluster_state::{ClusterState, Command};
+use conclave_consensus::is_former_incarnation;
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
 use tokio::sync::watch;
@@ -258,6 +259,11 @@ async fn follow_claim(
         }
         claim => claim?,
     };
+    if let Some(inherited) = claim.as_ref().and_then(|claim| inherit(state, claim, user.owner)) {
+        repository.write_claim(user.system_id, &inherited).await?;
+        tracing::info!("took over the backups from the nodes that this cluster has given up");
+        claim = Some(inherited);
+    }
     if claim
         .as_ref()
         .is_some_and(|claim| claim.owner == unfinished_owner(user.owner))
@@ -270,6 +276,20 @@ async fn follow_claim(
         options.consensus.propose(command).await?;
     }
     Ok(Some(claim.owner))
+}
+
+/// Returns the claim under this cluster's current name, if the stored one has a name from before a recovery. Nodes that
+/// were given up and start again then find that they are superseded.
+fn inherit(state: &ClusterState, claim: &Claim, owner: &str) -> Option<Claim> {
+    let unfinished = claim.owner.strip_suffix(&unfinished_owner(""));
+    if !is_former_incarnation(state, unfinished.unwrap_or(&claim.owner)) {
+        return None;
+    }
+    Some(Claim {
+        owner: unfinished.map_or_else(|| owner.to_owned(), |_| unfinished_owner(owner)),
+        is_explicit: claim.is_explicit || !state.is_copy(),
+        ..claim.clone()
+    })
 }
 
 async fn put_back_claim(repository: &BackupRepository, user: TargetUser<'_>) -> Result<Claim, BackupError> {
@@ -292,6 +312,12 @@ fn ownership_commands(state: &ClusterState, claim: &Claim, owner: &str) -> Resul
             commands.push(UNCLAIMED.clear());
         }
         commands.extend(ends_hold.then(|| RESTORE_HOLD.clear()));
+        // From now on, a claim under a former name is an operator's decision for the other nodes.
+        commands.extend(
+            state
+                .setting(&FORMER_INCARNATIONS)?
+                .map(|_| FORMER_INCARNATIONS.clear()),
+        );
     } else if cluster_id(&claim.owner) == cluster_id(owner) && claim.owner != unfinished_owner(owner) {
         // Version 0.5 marked a copy only with its hold. One that it has released may be serving users.
         let is_superseded = claim.is_explicit || state.is_held();

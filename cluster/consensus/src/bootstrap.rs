@@ -220,8 +220,14 @@ fn describe(status: &tonic::Status) -> String {
     let mut text = status.message().to_owned();
     let mut next = std::error::Error::source(status);
     while let Some(cause) = next {
-        text = format!("{text}: {cause}");
+        // Each layer of the transport repeats the message of its cause.
+        if !text.contains(&cause.to_string()) {
+            text = format!("{text}: {cause}");
+        }
         next = cause.source();
+    }
+    if status.code() == tonic::Code::Unavailable && std::error::Error::source(status).is_some() {
+        text += ". Give the own address of a running node; the virtual IP does not serve this port";
     }
     text
 }

@@ -80,7 +80,7 @@ pub use evidence::presence::MemberResponses;
 pub use failover_policy::{avoided_nodes, is_failover_paused};
 pub use guard::term_skips::has_skipped_terms;
 pub use handle::{AdminClient, Consensus, Leadership, ReportSource};
-pub use incarnation::cluster_incarnation;
+pub use incarnation::{cluster_incarnation, is_former_incarnation};
 pub use irreversible::{IrreversibleStep, StepKind};
 pub use operator::Inspection;
 pub use raft_status::{RaftMemberStatus, RaftStatus, Role};

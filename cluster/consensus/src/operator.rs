@@ -29,6 +29,9 @@ pub struct Inspection {
     #[serde(default)]
     #[serde(rename = "life")]
     pub incarnation: String,
+    /// The names from before a recovery, under which the cluster may still own its backups.
+    #[serde(default)]
+    pub former_incarnations: Vec<String>,
     /// The current Raft term.
     pub term: u64,
     pub leader: Option<NodeId>,
@@ -96,6 +99,7 @@ impl Inspection {
                 .map(|status| status.cluster_id.clone())
                 .unwrap_or_default(),
             incarnation: crate::cluster_incarnation(state),
+            former_incarnations: state.setting_or_default(&conclave_cluster_state::settings::FORMER_INCARNATIONS),
             term: raft.term,
             leader: raft.leader,
             voters: consensus.voters().map(|voters| voters.into_iter().collect()),

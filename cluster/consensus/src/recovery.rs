@@ -271,6 +271,9 @@ impl StoppedNode {
             ));
         }
         check_address(&self.state, self.me, peer_address)?;
+        if !removed_nodes.is_empty() {
+            incarnation::start_successor(&mut self.state, index);
+        }
         Ok(RecoveredCluster {
             node: self.me,
             removed_nodes,
@@ -315,7 +318,7 @@ pub async fn restore(
         ports.clone(),
         clock::now(),
     );
-    incarnation::start_new(&mut state, metadata.index);
+    incarnation::start_copy(&mut state, metadata.index);
     let action = format!(
         "{node_name} restored the cluster state of {} as the only member",
         metadata.made_at

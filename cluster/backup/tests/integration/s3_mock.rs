@@ -25,6 +25,8 @@ struct Store {
     can_list: bool,
     /// The error code with which reads are denied.
     denial: Option<&'static str>,
+    /// The path of an object in cold storage.
+    cold_object: Option<String>,
     objects: BTreeMap<String, Bytes>,
     last_headers: HeaderMap,
     /// The path and the headers of each successful write.
@@ -72,6 +74,10 @@ async fn respond(
             (StatusCode::OK, Bytes::new())
         }
         _ if uri.query().is_some() => (StatusCode::OK, store.listing().into()),
+        _ if store.cold_object.as_deref() == Some(uri.path()) => {
+            let error = "<Error><Code>InvalidObjectState</Code></Error>";
+            (StatusCode::FORBIDDEN, error.into())
+        }
         _ if store.denial.is_some() => {
             let error = format!("<Error><Code>{}</Code></Error>", store.denial.unwrap());
             (StatusCode::FORBIDDEN, error.into())
@@ -226,4 +232,37 @@ async fn an_object_in_cold_storage_counts_as_damaged_but_a_denied_one_does_not()
             "{error}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_backup_in_cold_storage_is_neither_restored_nor_kept_in_place_of_a_readable_one() {
+    let mock = Mock::start().await;
+    let repository = BackupTarget::new(&mock.section).unwrap().open().await.unwrap();
+    let prefix = mock.section.target.trim_start_matches("s3:/");
+    let ids = ["20260101T000000Z", "20260102T000000Z"];
+    for (day, id) in (1..).zip(ids) {
+        let time = format!("2026-01-0{day}T00:00:00Z");
+        let manifest = serde_json::json!({
+            "version": 1, "id": id, "system_id": "7", "cluster_id": "cluster", "made_by": "node1",
+            "postgres_version": "15", "began_at": time, "ended_at": time, "timeline": 1,
+            "start_lsn": format!("0/{day}000028"), "end_lsn": format!("0/{day}000100"), "bytes": 1,
+            "parts": [{"name": "data.0000", "bytes": 1, "sha256": ""}],
+        });
+        let mut store = mock.store.lock();
+        let part = format!("{prefix}/7/base/{id}/data.0000");
+        store.objects.insert(
+            format!("{prefix}/7/base/{id}/manifest.json"),
+            manifest.to_string().into(),
+        );
+        store.objects.insert(part.clone(), "x".into());
+        store.cold_object = Some(part);
+        store.can_list = true;
+    }
+    let claim = format!("{prefix}/7/owner.json");
+    mock.store.lock().objects.insert(claim, r#"{"owner": "cluster"}"#.into());
+    let contents = repository.contents("7").await.unwrap();
+    assert_eq!(Vec::from_iter(contents.inventory.backups.keys()), [ids[0]]);
+    assert!(contents.unusable[ids[1]].to_string().contains("cold storage"));
+    let pruned = conclave_backup::prune(&repository, "7", "cluster", 1).await.unwrap();
+    assert_eq!(pruned.backups, [""; 0]);
 }

@@ -10,6 +10,7 @@ use conclave_cluster_state::settings::{BACKUP_CLEANUP, BACKUP_PROGRESS, BACKUP_P
 use conclave_config::NodeConfig;
 use conclave_consensus::{
     IrreversibleStep, MemberResponses, RecoveredCluster, StepKind, StoppedNode, cluster_incarnation, identity_dir,
+    is_former_incarnation,
 };
 use conclave_net::{NetError, NodeIdentity};
 use conclave_node::{DataDirectoryLock, describe_undecryptable};
@@ -140,7 +141,9 @@ impl Restore<'_> {
             }
         };
         let owner = self.repository.owner(&source.system_id).await?;
-        let other_owner = owner.filter(|owner| *owner != cluster_incarnation(stopped.state()));
+        let state = stopped.state();
+        let other_owner =
+            owner.filter(|owner| *owner != cluster_incarnation(state) && !is_former_incarnation(state, owner));
         let is_copy = stopped.state().is_copy();
         hold(&mut stopped)?;
         let cluster_settings = settings::for_restored_node(&self.request.config_file, &mut stopped)?;

@@ -61,7 +61,7 @@ pub async fn choose_database(
         return Ok(current.to_owned());
     }
     match stored.as_slice() {
-        [] => bail!("the backup target is empty: check that it is mounted, or run `conclave backup create`"),
+        [] => bail!("the backup target is empty: check `backup.target`, and that it is mounted"),
         [only] => Ok(only.clone()),
         several => {
             let mut choices = String::new();

@@ -140,6 +140,17 @@ async fn a_restored_copy_starts_nothing_until_it_is_claimed() {
     api.send(&format!("POST {queued}"), json!({"action": "cancel"})).await;
     assert_eq!(api.get(&queued).await["status"], "cancelled");
     assert_eq!(production.activity().await, before);
+    let settings = run(test, 1, &["cluster", "settings", "export"]);
+    let target = production.backups.target().display().to_string();
+    let new_passphrase = [
+        "backup",
+        "configure",
+        &target,
+        "--change-passphrase",
+        "--accept-data-loss",
+    ];
+    assert_fails(test, 1, &new_passphrase, "conclave backup claim");
+    assert_eq!(run(test, 1, &["cluster", "settings", "export"]), settings);
     assert_eq!(files_below(&production.backups.target()), objects);
 
     // The claim also works while the node is stopped.

@@ -5,7 +5,7 @@ use std::process::Command;
 use conclave_chaos_tests::{Quiet, TestCluster};
 use serde_json::{Value, json};
 
-use super::{BackupDir, api, run, start, wait_for_causes, wait_for_recovery_point, wipe};
+use super::{BackupDir, api, assert_fails, run, start, wait_for_causes, wait_for_recovery_point, wipe};
 
 async fn write(test: &TestCluster, node: u8, name: &str) {
     api(test, node, "PUT", &format!("secrets/{name}"), json!({"value": name})).await;
@@ -54,6 +54,17 @@ async fn backups_follow_a_cluster_that_was_recovered_on_a_former_primary() {
     assert_eq!(run(&test, 1, &["backup", "verify"])["backup"], created["id"]);
     write(&test, 1, "later").await;
     wait_for_causes(&test, 1, &[]).await;
+
+    // The lost machines regain power, and form a majority.
+    for node in [2, 3] {
+        test.cluster.start(node).await.unwrap();
+    }
+    test.wait_for_cause(2, "cluster_unclaimed").await;
+    write(&test, 2, "stale").await;
+    assert_fails(&test, 2, &["backup", "create"], "conclave backup claim");
+    for node in [2, 3] {
+        test.cluster.kill(node);
+    }
     assert_restore_has(&test, ["early", "later"]).await;
 }
 

@@ -17,6 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const TIMELINE_CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 /// A backup that takes longer continues in the background.
 const BACKUP_WAIT: Duration = Duration::from_secs(60);
+const UNSEEN_CLAIM_WARNING: &str = "warning: the original cluster shares no backup target with this one, so it cannot \
+    see this claim. If it is still running, stop it now: it keeps its virtual IP and its agents until then";
 
 pub(super) async fn run(node: &NodeArgs, database: Option<String>) -> Result<()> {
     let config = node.load()?;
@@ -42,6 +44,10 @@ pub(super) async fn run(node: &NodeArgs, database: Option<String>) -> Result<()>
             local.admin()?.propose(UNCLAIMED.clear()).await?;
         }
         lines.push(describe_roles(&config, is_running));
+        let former_owner = value["former_owner"].as_str();
+        if local.is_copy && former_owner.is_none_or(|former| former == local.incarnation) {
+            lines.push(UNSEEN_CLAIM_WARNING.into());
+        }
     }
     value["claimed_cluster"] = json!(is_for_this_cluster);
     if is_own_database && local.hold.is_some() {
@@ -115,6 +121,7 @@ async fn claim_backups(
     let others = match other_owner {
         Some(other) if *other == unfinished_owner(owner) => "an earlier claim was unfinished".to_owned(),
         Some(other) => format!("cluster {other} can only read them"),
+        None if previous_owner.is_some() => "it had them before too".to_owned(),
         None => "they had no other owner".to_owned(),
     };
     lines.push(format!(

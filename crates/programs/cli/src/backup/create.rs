@@ -111,6 +111,7 @@ async fn wait_until_open(config: &NodeConfig, local: &LocalCluster, repository: 
         let is_pending = match &claimed {
             Ok(()) if config.external_database.is_none() => is_opening(config).await,
             Err(BackupError::UnfinishedClaim) => true,
+            Err(BackupError::Claimed { owner, .. }) => local.former_incarnations.contains(owner),
             _ => false,
         };
         if !is_pending || Instant::now() >= deadline {

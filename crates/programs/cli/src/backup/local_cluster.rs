@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use conclave_backup::{BackupRepository, BackupTarget, TargetUser};
 use conclave_cluster_state::backup::{KnownTarget, RestoreHold, RestoreOrigin, external_archive_id};
 use conclave_cluster_state::database::DatabaseState;
-use conclave_cluster_state::settings::{BACKUP_TARGET, RESTORE_HOLD, RESTORE_ORIGIN};
+use conclave_cluster_state::settings::{BACKUP_TARGET, FORMER_INCARNATIONS, RESTORE_HOLD, RESTORE_ORIGIN};
 use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, cluster_incarnation};
 use conclave_net::NodeIdentity;
@@ -15,6 +15,8 @@ pub(super) struct LocalCluster {
     pub(super) identity: NodeIdentity,
     /// The name under which the cluster owns backups.
     pub(super) incarnation: String,
+    /// Its names from before a recovery, under which it may still own them.
+    pub(super) former_incarnations: Vec<String>,
     pub(super) system_id: Option<String>,
     pub(super) target: Option<KnownTarget>,
     pub(super) hold: Option<RestoreHold>,
@@ -43,6 +45,7 @@ impl LocalCluster {
         Ok(Self {
             identity: identity(&config)?,
             incarnation: inspection.incarnation,
+            former_incarnations: inspection.former_incarnations,
             origin: inspection.restore_origin,
             timeline: timeline(&inspection.database),
             system_id: external_id.or(inspection.database.system_id),
@@ -68,6 +71,7 @@ impl LocalCluster {
         Ok(Self {
             identity: identity(config)?,
             incarnation: cluster_incarnation(state),
+            former_incarnations: state.setting(&FORMER_INCARNATIONS)?.unwrap_or_default(),
             origin: state.setting(&RESTORE_ORIGIN)?,
             timeline: timeline(state.database()),
             system_id: state.archive_id(config.external_database.is_some()),
