@@ -49,6 +49,18 @@ impl TestCluster {
         .unwrap_or_default()
     }
 
+    /// Waits until a node cannot read `count` secrets providers, and checks that this changes no verdict.
+    pub async fn wait_for_failing_providers(&self, via_node: u8, count: u64) {
+        let has_count = |status: &Value| {
+            let report = &status["nodes"][usize::from(via_node) - 1]["report"];
+            report["parts"]["secrets"]["details"]["unavailable_providers"] == count
+        };
+        let status = self
+            .wait_for_status(via_node, "the state of the providers", has_count)
+            .await;
+        assert!(!status["causes"].to_string().contains("provider"), "{status}");
+    }
+
     /// Waits until the cluster has recovered, and returns the number of the primary's node.
     pub async fn wait_for_recovery(&self, via_node: u8) -> u8 {
         self.cluster

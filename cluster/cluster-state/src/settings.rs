@@ -25,8 +25,10 @@ use crate::{ClientFacingCa, ClusterState, Command, JoinAttempt, MemberGeneration
 pub const ADMIN_PASSWORD_HASH: Setting<String> = Setting::new("admin_password_hash");
 /// Whether the Consul API needs a token: `enabled` or `disabled`.
 pub const CONSUL_ACL: Setting<String> = Setting::new("consul_acl");
-/// The ID of the restore from which this cluster descends.
+/// The ID of the restore or the recovery from which this cluster descends.
 pub const CLUSTER_INCARNATION: Setting<String> = Setting::new("cluster.life");
+/// The names that this cluster had before it gave up nodes, until it owns its backups under the new one.
+pub const FORMER_INCARNATIONS: Setting<Vec<String>> = Setting::new("cluster.former_lives");
 /// The node and the time of the last automatic repair of a Raft log.
 pub const LAST_REPAIR: Setting<String> = Setting::new("cluster.last_healed");
 /// The term and the index of the first Raft entry after each recent skip of terms.
@@ -128,6 +130,16 @@ pub const fn secrets_key<T>() -> SettingFamily<T> {
 /// The node that may hold the virtual IP.
 pub const fn virtual_ip_assignment<T>() -> Setting<T> {
     Setting::new("virtual_ip.assignment")
+}
+
+/// Each node's result of requesting the virtual IP.
+pub const fn virtual_ip_probe<T>() -> SettingFamily<T> {
+    SettingFamily::new("virtual_ip.probe.")
+}
+
+/// The combined result of those probes.
+pub const fn virtual_ip_reachability<T>() -> Setting<T> {
+    Setting::new("virtual_ip.reachability")
 }
 
 /// The latest restart request for each node.
@@ -340,6 +352,7 @@ impl ClusterState {
             self.setting(&CONSUL_ACL).err(),
             self.setting(&CONFIGURATION).err(),
             self.setting(&CLUSTER_INCARNATION).err(),
+            self.setting(&FORMER_INCARNATIONS).err(),
             self.setting(&RAFT_TERM_SKIPS).err(),
             self.setting(&EXTRA_CERTIFICATE_NAMES).err(),
             self.virtual_ip().err(),

@@ -14,6 +14,7 @@
 //!
 //! This crate depends only on the cluster's control plane, not on blueprints, deployments or SQL.
 
+mod autopilot;
 mod consul;
 mod expiry;
 mod leader_timeout;
@@ -23,5 +24,6 @@ mod read_barrier;
 mod start;
 mod watch;
 
+pub use autopilot::Autopilot;
 pub use consul::token;
 pub use start::{ConsulApi, ConsulApiOptions, RemovalCheck, StartError};

@@ -8,6 +8,7 @@ use conclave_cluster_state::NodeId;
 use conclave_consensus::Consensus;
 use conclave_net::{NetError, NodeIdentity};
 use conclave_runtime::{Live, Tasks};
+use conclave_status_api::StatusCollector;
 use conclave_telemetry::metrics::register_sampler;
 use prometheus::Registry;
 
@@ -31,6 +32,8 @@ pub struct ConsulApiOptions {
     /// The node's metrics, to which the API adds its own.
     pub registry: Registry,
     pub removal_check: Option<RemovalCheck>,
+    /// The source of autopilot's values.
+    pub status: StatusCollector,
 }
 
 /// The reason why the Consul API did not start.
@@ -40,18 +43,6 @@ pub enum StartError {
     Identity(#[from] NetError),
     #[error("failed to register the metrics of the Consul API: {0}")]
     Metrics(#[from] prometheus::Error),
-}
-
-impl ConsulApiOptions {
-    /// Creates options with Consul's minimum session TTL of 10 s.
-    pub fn new(identity: NodeIdentity) -> Self {
-        Self {
-            identity,
-            session_ttl_min: Duration::from_secs(10).into(),
-            registry: Registry::new(),
-            removal_check: None,
-        }
-    }
 }
 
 /// The running Consul API of this node.
@@ -94,6 +85,7 @@ impl ConsulApi {
             metrics: Arc::new(Metrics::register(&options.registry)?),
             session_ttl_min: options.session_ttl_min,
             removal_check: options.removal_check,
+            status: options.status,
             shutdown,
         };
         let api = Arc::new(api);

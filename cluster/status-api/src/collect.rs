@@ -1,6 +1,6 @@
 //! Combines the nodes' reports into the cluster status.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use conclave_cluster_state::database::ChangeKind;
@@ -9,7 +9,8 @@ use conclave_consensus::{Consensus, is_failover_paused};
 use conclave_runtime::{FailureTimeout, Tasks, clock};
 use conclave_status::clock_skew::skews;
 use conclave_status::{
-    Assessment, CauseCode, ClusterStatus, Health, LeaderStatus, NodeStatus, Severity, UpgradeStatus,
+    Assessment, CauseCode, ClusterStatus, DrillLock, Health, LeaderStatus, NodeStatus, Reachability, RunningDrill,
+    Severity, UpgradeStatus,
 };
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared, join_all};
@@ -27,7 +28,10 @@ const READY_GRACE_PERIOD: FailureTimeout = FailureTimeout::from_secs(1);
 
 /// A status that several requests share.
 pub(crate) struct Collected {
+    /// The status that anyone may read.
     pub(crate) status: ClusterStatus,
+    /// The status with other systems' error texts.
+    pub(crate) detailed: ClusterStatus,
     json: OnceLock<Bytes>,
 }
 
@@ -47,6 +51,7 @@ pub struct StatusCollector {
     peers: Arc<PeerReports>,
     in_progress: Arc<Mutex<Option<WeakShared<Collection>>>>,
     leaderless_since: watch::Receiver<Option<Instant>>,
+    own_fault: Arc<Mutex<Weak<RunningDrill>>>,
 }
 
 impl StatusCollector {
@@ -61,12 +66,23 @@ impl StatusCollector {
             peers: PeerReports::new(consensus.clone(), tasks.clone()).into(),
             in_progress: Arc::default(),
             leaderless_since,
+            own_fault: Arc::default(),
         }
     }
 
-    /// Returns the current status. It does not wait for a node that is known not to respond.
+    /// Returns the current status, which anyone may read. It does not wait for a node that is known not to respond.
     pub async fn status(&self) -> ClusterStatus {
         self.shared().await.status.clone()
+    }
+
+    /// Returns the status for an administrator. It includes other systems' error texts.
+    pub async fn detailed_status(&self) -> ClusterStatus {
+        self.shared().await.detailed.clone()
+    }
+
+    /// Shows a drill in the status for as long as `drill` exists. A node that is cut off gets no renewals of the lock.
+    pub fn show_own_fault(&self, drill: &Arc<RunningDrill>) {
+        *self.own_fault.lock() = Arc::downgrade(drill);
     }
 
     /// Returns the collection that is in progress, or starts one.
@@ -95,8 +111,11 @@ impl StatusCollector {
         let responses = join_all(requests).await;
         status.nodes = self.node_statuses(nodes.into_iter().zip(responses).collect());
         self.assess(&mut status, &state);
-        let json = OnceLock::new();
-        Arc::new(Collected { status, json })
+        Arc::new(Collected {
+            status: status.clone().redacted(),
+            detailed: status,
+            json: OnceLock::new(),
+        })
     }
 
     /// Returns the status from this node's own report and from what it has recently heard. It never waits for a peer,
@@ -113,14 +132,24 @@ impl StatusCollector {
         let mut status = self.without_nodes(&state);
         status.nodes = self.node_statuses(responses);
         self.assess(&mut status, &state);
-        status
+        status.redacted()
     }
 
     /// Returns whether this node can serve clients. That depends on no peer's report.
     pub(crate) fn is_ready(&self, status: &ClusterStatus) -> bool {
+        self.has_recent_leader() && status.own_report().is_some_and(|report| report.ready)
+    }
+
+    /// Returns whether this node has a leader, or has lost it so recently that requests still wait for the next one.
+    pub fn has_recent_leader(&self) -> bool {
         let leaderless_since = *self.leaderless_since.borrow();
-        let has_leader = leaderless_since.is_none_or(|since| since.elapsed() < READY_GRACE_PERIOD.get());
-        has_leader && status.own_report().is_some_and(|report| report.ready)
+        leaderless_since.is_none_or(|since| since.elapsed() < READY_GRACE_PERIOD.get())
+    }
+
+    fn running_drill(&self, state: &ClusterState) -> Option<RunningDrill> {
+        let own_fault = self.own_fault.lock().upgrade();
+        let own_fault = own_fault.map(Arc::unwrap_or_clone);
+        own_fault.or_else(|| RunningDrill::of(&DrillLock::read(state)?, clock::now()))
     }
 
     fn without_nodes(&self, state: &ClusterState) -> ClusterStatus {
@@ -145,6 +174,7 @@ impl StatusCollector {
             term: leadership.term,
             database: state.database().replication_config.clone(),
             virtual_ip: None,
+            drill: self.running_drill(state),
             files_version: state.files().version(),
             causes: Vec::new(),
             nodes: Vec::new(),
@@ -166,15 +196,16 @@ impl StatusCollector {
     }
 
     fn assess(&self, status: &mut ClusterStatus, state: &ClusterState) {
-        if status.nodes.len() < state.nodes().len() {
-            Assessment::apply_to_partial(status);
-        } else {
+        let assessment = Assessment {
+            data_nodes: state.data_nodes(),
+            voters: self.consensus.voters(),
             // A switchover may have begun or ended while the reports were being collected.
-            let assessment = Assessment {
-                data_nodes: state.data_nodes(),
-                voters: self.consensus.voters(),
-                is_switching_over: is_switching_over(state) || is_switching_over(&self.consensus.state().borrow()),
-            };
+            is_switching_over: is_switching_over(state) || is_switching_over(&self.consensus.state().borrow()),
+            reachability: Reachability::read(state),
+        };
+        if status.nodes.len() < state.nodes().len() {
+            assessment.apply_to_partial(status);
+        } else {
             assessment.apply_to(status);
         }
         self.set_start_times(status, state);

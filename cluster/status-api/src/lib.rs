@@ -20,6 +20,7 @@ mod router;
 
 use axum::Router;
 use conclave_consensus::Consensus;
+use conclave_net::MemberKeys;
 use conclave_runtime::{Live, Shutdown, Tasks};
 use prometheus::Registry;
 
@@ -27,7 +28,11 @@ pub use collect::StatusCollector;
 pub use events::ClusterEvent;
 pub use feed::ClusterEventFeed;
 pub use history::{Webhook, WebhookError, WebhookStatus};
+pub use metrics::sample_status;
 pub use restart::{RestartDriver, start_restart, start_restart_driver, stored_restart};
+
+/// The purpose for which a node derives the token that shows the error texts in the status.
+pub const TOKEN_PURPOSE: &str = "status";
 
 /// The running status API of this node. Cheap to clone.
 #[derive(Clone)]
@@ -87,9 +92,11 @@ impl StatusApi {
         router::router(self.clone())
     }
 
-    /// Like [`Self::router`], but browser pages from `allowed_origins` may call the routes.
-    pub fn router_with_cors(&self, allowed_origins: Live<Vec<String>>) -> Router {
+    /// Returns the routes for the status port. Browser pages from `allowed_origins` may call them, and a token that
+    /// is derived from `keys` identifies an administrator.
+    pub fn port_router(&self, allowed_origins: Live<Vec<String>>, keys: MemberKeys) -> Router {
+        let authentication = axum::middleware::from_fn_with_state(keys, router::authenticate);
         let cors = axum::middleware::from_fn_with_state(allowed_origins, router::cors);
-        self.router().layer(cors)
+        self.router().layer(authentication).layer(cors)
     }
 }

@@ -2,7 +2,6 @@
 //! is asked in the background, so that it delays no status.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::{NodeId, NodeRecord};
@@ -24,7 +23,7 @@ const MAX_RESPONSE_AGE: FailureTimeout = FailureTimeout::from_secs(5);
 /// The age from which a caller that does not wait requests a new report.
 const REFRESH_AGE: Duration = Duration::from_secs(2);
 
-/// The reason why a node's report is missing.
+/// The reason why a node's report is missing. Its text is public.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum ReportError {
     #[error("the leader has marked it as down")]
@@ -33,10 +32,12 @@ pub(crate) enum ReportError {
     Starting,
     #[error("did not respond within {} ms", .0.as_millis())]
     Timeout(Duration),
-    #[error(transparent)]
-    Request(ConsensusError),
-    #[error("its report cannot be read: {0}")]
-    Undecodable(#[source] Arc<serde_json::Error>),
+    #[error("its manager refuses connections")]
+    Refused,
+    #[error("the connection to it fails; `conclave doctor` shows the error")]
+    Request,
+    #[error("its report cannot be read, because it runs an incompatible release")]
+    Undecodable,
 }
 
 /// A node's report, or the reason why there is none.
@@ -175,7 +176,7 @@ async fn request(consensus: &Consensus, node: NodeId) -> PeerResponse {
         return PeerResponse::timed_out(REPORT_TIMEOUT.get());
     };
     let received_at = clock::now();
-    let report = response.map_err(ReportError::Request).and_then(decode);
+    let report = response.map_err(|error| request_error(node, &error)).and_then(decode);
     let clock = report.as_ref().ok().map(|report| ClockReading {
         sent_at,
         remote_time: report.clock,
@@ -188,9 +189,21 @@ async fn request(consensus: &Consensus, node: NodeId) -> PeerResponse {
     }
 }
 
+fn request_error(node: NodeId, error: &ConsensusError) -> ReportError {
+    tracing::debug!(%node, %error, "failed to request a node's report");
+    // A gRPC status keeps only the text of its cause.
+    match error.to_string().to_lowercase().contains("connection refused") {
+        true => ReportError::Refused,
+        false => ReportError::Request,
+    }
+}
+
 fn decode(report: serde_json::Value) -> Result<NodeReport, ReportError> {
     if report.is_null() {
         return Err(ReportError::Starting);
     }
-    serde_json::from_value(report).map_err(|error| ReportError::Undecodable(Arc::new(error)))
+    serde_json::from_value(report).map_err(|error| {
+        tracing::debug!(%error, "failed to decode a node's report");
+        ReportError::Undecodable
+    })
 }

@@ -1,12 +1,13 @@
 //! The routes of the cluster status API.
 
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
+use conclave_net::MemberKeys;
 use conclave_runtime::Live;
-use conclave_status::{Cause, Health};
+use conclave_status::{Administrator, Cause, Health};
 use conclave_telemetry::metrics::{CONTENT_TYPE, Samples, encode};
 use http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use serde::Serialize;
@@ -52,8 +53,20 @@ pub(crate) async fn cors(State(origins): State<Live<Vec<String>>>, request: Requ
     cors.layer(next).oneshot(request).await.into_response()
 }
 
-async fn cluster_status(State(api): State<StatusApi>) -> Response {
+/// Marks the requests that carry the token of a node's own command line.
+pub(crate) async fn authenticate(State(keys): State<MemberKeys>, mut request: Request, next: Next) -> Response {
+    let given = request.headers().get(header::AUTHORIZATION);
+    if given.is_some_and(|value| keys.accepts_authorization(crate::TOKEN_PURPOSE, value.as_bytes())) {
+        request.extensions_mut().insert(Administrator);
+    }
+    next.run(request).await
+}
+
+async fn cluster_status(State(api): State<StatusApi>, administrator: Option<Extension<Administrator>>) -> Response {
     let collected = api.collector.shared().await;
+    if administrator.is_some() {
+        return Json(&collected.detailed).into_response();
+    }
     ([(header::CONTENT_TYPE, "application/json")], collected.json()).into_response()
 }
 

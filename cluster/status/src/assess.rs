@@ -6,10 +6,11 @@ use conclave_cluster_state::database::ReplicationConfig;
 use conclave_cluster_state::{DataNodes, NodeId, Quorum};
 
 use crate::details::{ManagedPostgres, PostgresDetails, Role};
+use crate::drills::explain_drill;
 use crate::links::explain_unreachable_nodes;
 use crate::member_changes::{mark_changing_nodes, name_replacement_command};
 use crate::risks::cluster_problems;
-use crate::{Cause, CauseCode, ClusterStatus, Component, Health, NodeReport, NodeStatus, Severity};
+use crate::{Cause, CauseCode, ClusterStatus, Component, Health, NodeReport, NodeStatus, Reachability, Severity};
 
 /// The inputs that the status itself does not contain.
 pub struct Assessment {
@@ -18,12 +19,13 @@ pub struct Assessment {
     pub voters: Option<BTreeSet<NodeId>>,
     /// Whether a switchover is in progress. Writes then wait briefly, but do not fail.
     pub is_switching_over: bool,
+    pub reachability: Reachability,
 }
 
 impl Assessment {
     /// Sets the causes, the failure tolerance and the overall health.
     pub fn apply_to(&self, status: &mut ClusterStatus) {
-        status.virtual_ip = crate::VirtualIpStatus::of(status);
+        status.virtual_ip = crate::VirtualIpStatus::of(status, &self.reachability);
         if !self.is_switching_over {
             mark_outdated_roles(status);
         }
@@ -43,18 +45,29 @@ impl Assessment {
             let why = "the loss of one more node could stop the cluster";
             causes.push(Cause::new(CauseCode::NoRedundancy, "cluster/redundancy", why, None));
         }
-        causes.extend(cluster_problems(status));
-        set_causes(status, causes);
+        self.set_causes(status, causes);
     }
 
     /// Sets the causes and the overall health of a status that lists only some of the nodes.
-    pub fn apply_to_partial(status: &mut ClusterStatus) {
+    pub fn apply_to_partial(&self, status: &mut ClusterStatus) {
         explain_unreachable_nodes(status);
         mark_lost_writes(status);
         let mut causes = raft_outages(status);
         causes.extend(status.nodes.iter().flat_map(|node| node.causes.clone()));
+        self.set_causes(status, causes);
+    }
+
+    /// Adds the causes that depend on no particular node's report, and sets the overall health.
+    fn set_causes(&self, status: &mut ClusterStatus, mut causes: Vec<Cause>) {
+        causes.extend(self.reachability.causes(status));
         causes.extend(cluster_problems(status));
-        set_causes(status, causes);
+        status.status = match causes.iter().map(|cause| cause.severity).max() {
+            None => Health::Healthy,
+            Some(Severity::Warning | Severity::Error) => Health::Degraded,
+            Some(Severity::Critical) => Health::Unavailable,
+        };
+        status.causes = causes;
+        explain_drill(status);
     }
 
     /// Returns the reasons why writes fail.
@@ -106,15 +119,6 @@ impl Assessment {
         let streaming = standbys(status, config).filter_map(postgres).filter(can_acknowledge);
         spare.min(config.quorum().spare(streaming.count() + 1))
     }
-}
-
-fn set_causes(status: &mut ClusterStatus, causes: Vec<Cause>) {
-    status.status = match causes.iter().map(|cause| cause.severity).max() {
-        None => Health::Healthy,
-        Some(Severity::Warning | Severity::Error) => Health::Degraded,
-        Some(Severity::Critical) => Health::Unavailable,
-    };
-    status.causes = causes;
 }
 
 fn raft_outages(status: &ClusterStatus) -> Vec<Cause> {

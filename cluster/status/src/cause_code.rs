@@ -46,11 +46,6 @@ macro_rules! cause_codes {
                 match self { $(Self::$variant => Severity::$severity,)* }
             }
 
-            /// Returns whether a tenant's own service has the problem. It must not block an operator's work.
-            pub fn belongs_to_tenant(self) -> bool {
-                self == Self::SecretsProviderUnavailable
-            }
-
             /// Returns what the code means.
             pub fn summary(self) -> &'static str {
                 match self { $(Self::$variant => $summary,)* }
@@ -93,6 +88,10 @@ cause_codes! {
         "No node can commit to the database, although the primary is running.",
         "Read the primary's `postgres/postgres.log`, or check the external database. The other causes name a disk or \
          a server that hangs.";
+    VirtualIpUnreachable = "virtual_ip_unreachable", Critical,
+        "The other nodes no longer reach the REST API at the virtual IP.",
+        "The cluster tries the address on each node. If this persists, check the switches and firewalls of the users' \
+         network. The nodes' own addresses still work.";
     NodeUnreachable = "node_unreachable", Error,
         "A node does not respond.",
         "Check that its manager is running, and that TCP port 8300 is open. If the node is permanently lost, \
@@ -251,6 +250,10 @@ cause_codes! {
     VirtualIpUnavailable = "virtual_ip_unavailable", Error,
         "A node cannot hold the virtual IP.",
         "Correct the network interface, port or capability that the cause names. The node retries automatically.";
+    VirtualIpImpaired = "virtual_ip_impaired", Error,
+        "A port of the virtual IP no longer responds, or has a certificate that its clients reject.",
+        "Open the port, or install a certificate for `virtual_ip.name`. If you have closed the port deliberately, run \
+         `conclave cluster set-active` with the active node's name.";
     ClockSkew = "clock_skew", Error,
         "A node's clock differs from the others' by more than a second.",
         "Synchronize all nodes with NTP.";
@@ -284,7 +287,7 @@ cause_codes! {
         "No key of this cluster can decrypt some secrets.",
         "The leader's log names them. Create them again, or repeat the restore with a backup that has their key.";
     SecretsProviderUnavailable = "secrets_provider_unavailable", Warning,
-        "A secrets provider is sealed, overloaded or unreachable.",
+        "A node of release 0.5 cannot read a tenant's secrets provider.",
         "The manager's log names the provider and its tenant. Unseal or start it. Operations use their retries in \
          the meantime.";
     LdapServerFailing = "ldap_server_failing", Warning,
@@ -321,8 +324,8 @@ cause_codes! {
         "Maintenance mode is on, so users' requests are rejected.",
         "Run `cfy maintenance-mode deactivate`.";
     ExecutionsStuck = "executions_stuck", Warning,
-        "An execution has made no progress for longer than `workflows.stuck_after`, or no manager has started it.",
-        "Run `cfy executions get` with its ID to see what it waits for, and `cfy executions cancel --kill` to end it.";
+        "No manager has started a pending execution.",
+        "Repair the other causes, and undrain the nodes. `cfy executions get` with its ID shows what it waits for.";
     LocksBlocking = "locks_blocking", Warning,
         "Statements of the managers have waited for a database lock for more than 5 s.",
         "End the transaction that holds the lock. Its user can do so with `pg_terminate_backend`. \
@@ -351,6 +354,13 @@ cause_codes! {
         "A kept backup is damaged, lacks an object, or is in cold storage.",
         "Correct the bucket's lifecycle rules, and run `conclave backup create`. The warning ends when \
          `conclave backup prune` or the schedule removes that backup.";
+    VirtualIpUnconfirmed = "virtual_ip_unconfirmed", Warning,
+        "No node has ever reached the virtual IP on another node.",
+        "Allow the nodes to connect to the address. Check that the network delivers its packets to every node.";
+    VirtualIpAvoidsNode = "virtual_ip_avoids_node", Warning,
+        "The virtual IP did not work on a node, so that node gets it last.",
+        "Check the node's switch port and firewall. Then run `conclave cluster set-active` with its name, which tries \
+         the address there again.";
     FailoverPaused = "failover_paused", Warning,
         "An operator has paused automatic failover.",
         "Run `conclave cluster failover resume`.";

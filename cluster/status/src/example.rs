@@ -116,6 +116,7 @@ pub fn assessed(size: u64, change: impl FnOnce(&mut ClusterStatus, &mut Assessme
             switch_lsn: Lsn(0),
         }),
         virtual_ip: None,
+        drill: None,
         files_version: 0,
         causes: Vec::new(),
         nodes: (1..=size).map(node).collect(),
@@ -127,6 +128,7 @@ pub fn assessed(size: u64, change: impl FnOnce(&mut ClusterStatus, &mut Assessme
         },
         voters: Some(voters),
         is_switching_over: false,
+        reachability: crate::Reachability::default(),
     };
     change(&mut status, &mut assessment);
     assessment.apply_to(&mut status);

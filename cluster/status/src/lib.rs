@@ -17,10 +17,13 @@ mod links;
 mod member_changes;
 mod outages;
 mod primary_changes;
+mod reachability;
+mod redaction;
 mod report;
 mod risks;
 pub mod rolling_restart;
 mod root_causes;
+mod services;
 mod status;
 mod upgrade;
 mod virtual_ip;
@@ -29,13 +32,16 @@ pub use assess::Assessment;
 pub use availability::{Availability, FailoverTimes, Period};
 pub use cause_code::{CauseCode, Severity};
 pub use drills::{
-    DrillLock, DrillNode, DrillOutcome, DrillReport, FaultWindow, LatencySample, Objective, OperationCounts, Phase,
-    RestoreReport, SignedDrillReport, StepReport, UserWrites,
+    DrillLock, DrillNode, DrillOutcome, DrillReport, FailedWrites, FaultWindow, LatencySample, Objective,
+    OperationCounts, Phase, RestoreReport, RunningDrill, SignedDrillReport, StepReport, UserWrites,
 };
 pub use outages::{Outage, OutageCause};
 pub use primary_changes::{FailoverTrigger, PrimaryChangeRecord};
+pub use reachability::{AddressFailure, Reachability};
+pub use redaction::{Administrator, REDACTED};
 pub use report::{Component, ComponentHealth, Components, NodeReport, Problem};
 pub use root_causes::RootCause;
+pub use services::{Service, ServiceHealth};
 pub use status::{Cause, ClusterStatus, Health, LeaderStatus, NodeStatus};
 pub use upgrade::UpgradeStatus;
 pub use virtual_ip::VirtualIpStatus;

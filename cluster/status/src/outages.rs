@@ -33,12 +33,14 @@ pub enum OutageCause {
     NodesDown,
     /// The primary did not commit, and was not replaced.
     DatabaseUnavailable,
+    /// The database worked, but the virtual IP did not respond.
+    VirtualIp,
     /// Several causes, or one that a later release recorded.
     #[serde(other)]
     Other,
 }
 
-/// A time in which the database committed nothing.
+/// A time in which users could not write.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Outage {
     pub start: Timestamp,

@@ -90,6 +90,12 @@ macro_rules! components {
                 let other = self.other.iter().map(|(name, component)| (name.as_str(), &component.health));
                 known.into_iter().flatten().chain(other)
             }
+
+            pub(crate) fn health_mut(&mut self) -> impl Iterator<Item = &mut ComponentHealth> {
+                let known = [$(self.$name.as_mut().map(|component| &mut component.health),)*];
+                let other = self.other.values_mut().map(|component| &mut component.health);
+                known.into_iter().flatten().chain(other)
+            }
         }
 
         impl NodeReport {

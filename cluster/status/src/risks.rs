@@ -51,8 +51,8 @@ fn maintenance_mode(store: &StoreDetails) -> Option<Cause> {
 }
 
 fn stuck_executions(store: &StoreDetails) -> Option<Cause> {
-    let ids: Vec<String> = store.stuck_executions.iter().map(ToString::to_string).collect();
-    let why = format!("these executions make no progress: {}", ids.join(", "));
+    let ids: Vec<String> = store.unstarted_executions.iter().map(ToString::to_string).collect();
+    let why = format!("no manager has started these executions: {}", ids.join(", "));
     (!ids.is_empty()).then(|| Cause::new(CauseCode::ExecutionsStuck, "cluster/executions", why, None))
 }
 

@@ -64,11 +64,6 @@ impl RootCause<'_> {
     }
 }
 
-/// Returns the node that a cause concerns, or `cluster`.
-fn subject(cause: &Cause) -> &str {
-    cause.what.split('/').next().unwrap_or_default()
-}
-
 impl ClusterStatus {
     /// Returns the root causes, the most severe first. Every cause is in exactly one group.
     pub fn root_causes(&self) -> Vec<RootCause<'_>> {
@@ -92,7 +87,7 @@ impl ClusterStatus {
         if !ROOTS.contains(&root.code) || root.code == other.code {
             return false;
         }
-        let is_same_node = subject(root) == subject(other);
+        let is_same_node = root.subject() == other.subject();
         if NETWORK_SYMPTOMS.contains(&other.code) {
             return match root.code {
                 CauseCode::NoQuorum | CauseCode::NoLeader | CauseCode::MtuBlackHole => true,
@@ -100,7 +95,7 @@ impl ClusterStatus {
                 _ => false,
             };
         }
-        let is_on_primary = self.primary().is_some_and(|primary| primary.name == subject(root));
+        let is_on_primary = self.primary().is_some_and(|primary| primary.name == root.subject());
         let affects_all = is_on_primary || root.severity == Severity::Critical || root.code == CauseCode::MtuBlackHole;
         match other.code {
             CauseCode::NoRedundancy | CauseCode::CommitsBlocked => true,

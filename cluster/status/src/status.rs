@@ -38,7 +38,8 @@ impl Health {
 pub struct Cause {
     /// The subject: `cluster`, `cluster/TOPIC`, a node name, or `NODE/COMPONENT`.
     pub what: String,
-    /// A description of the problem. Its wording may change between releases.
+    /// A description of the problem. Its wording may change between releases. Only an administrator gets the error
+    /// texts of other systems.
     pub why: String,
     /// The time at which the problem started or was first noticed.
     pub since: Option<jiff::Timestamp>,
@@ -70,6 +71,11 @@ impl Cause {
             remedy: code.remedy().to_owned(),
             runbook: code.runbook(),
         }
+    }
+
+    /// Returns the node that the cause concerns, or `cluster`.
+    pub fn subject(&self) -> &str {
+        self.what.split('/').next().unwrap_or_default()
     }
 }
 
@@ -134,6 +140,9 @@ pub struct ClusterStatus {
     /// The virtual IP and its holder, if the cluster has one.
     #[serde(default)]
     pub virtual_ip: Option<crate::VirtualIpStatus>,
+    /// The drill that is running. The field is omitted if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drill: Option<crate::RunningDrill>,
     /// The Raft term.
     pub term: u64,
     /// The current PostgreSQL replication configuration.

@@ -1,15 +1,16 @@
-//! The leader's job, which collects the nodes' eligibility and commits the decisions of the [`Assigner`].
+//! The leader's job, which collects the nodes' eligibility and probes, and commits the decisions of the [`Assigner`].
 
 use std::time::{Duration, Instant};
 
 use conclave_cluster_state::{ClusterState, NodeId, NodeRecord};
-use conclave_runtime::job::{Job, Round, RoundResult, Work};
-use conclave_runtime::{FailureTimeout, Tasks};
-use conclave_status::NodeReport;
+use conclave_runtime::job::{Job, Round, RoundError, RoundResult, Work};
+use conclave_runtime::{FailureTimeout, Tasks, clock};
 use conclave_status::details::Eligibility;
+use conclave_status::{DrillLock, NodeReport, Outage, OutageCause, Reachability};
 use futures::future::join_all;
+use jiff::Timestamp;
 
-use crate::decide::{ASSIGNMENT, Assigner, Responses};
+use crate::decide::{ASSIGNMENT, Assigner, Ports, Probes, ReachabilityTracker, Responses};
 use crate::handle::{Placement, VirtualIp};
 
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -22,6 +23,8 @@ const PROPOSAL_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 pub(crate) struct AssignerJob {
     handle: VirtualIp,
     assigner: Assigner,
+    tracker: ReachabilityTracker,
+    ports: Ports,
     started: Instant,
     placement: Placement,
     /// Whether this node has not finished a round since it became the leader.
@@ -30,7 +33,7 @@ pub(crate) struct AssignerJob {
 
 impl Work for AssignerJob {
     async fn round(&mut self) -> RoundResult {
-        let consensus = &self.handle.consensus;
+        let consensus = self.handle.consensus.clone();
         let leadership = consensus.leadership().borrow().clone();
         let state = consensus.state().borrow().clone();
         self.placement = Placement::of(&state)?;
@@ -42,14 +45,24 @@ impl Work for AssignerJob {
             // This node has not examined a new address yet, and would pass itself over.
             return Ok(Round::NotDue);
         }
-        let responses = self.collect_responses(&state, self.handle.eligibility(&local)).await;
+        let known = Reachability::read(&state);
+        let reachability = self.update_reachability(&state, &known);
+        let own = self.handle.eligibility(&local);
+        let responses = self.collect_responses(&state, own, &reachability).await;
         self.is_new_leader = false;
         let current = self.placement.assignment;
-        if let Some(next) = self.assigner.decide(self.started.elapsed(), current, &responses) {
+        if let Some(next) = self
+            .assigner
+            .decide(self.started.elapsed(), current, &responses, &reachability)
+        {
             tracing::info!(?next, ?responses, "changing the assignment of the virtual IP");
             let command = ASSIGNMENT.put_if_unchanged(&state, &next);
             consensus
                 .propose_in_term(leadership.term, command, PROPOSAL_TIMEOUT.get())
+                .await?;
+        }
+        if reachability != known {
+            self.store_reachability(&state, leadership.term, &known, &reachability)
                 .await?;
         }
         Ok(Round::Done)
@@ -66,11 +79,12 @@ impl Work for AssignerJob {
     fn suspend(&mut self) {
         self.is_new_leader = true;
         self.assigner = Assigner::new(self.handle.consensus.me());
+        self.tracker = ReachabilityTracker::default();
     }
 }
 
 impl AssignerJob {
-    pub(crate) fn start(handle: VirtualIp, tasks: &Tasks) {
+    pub(crate) fn start(handle: VirtualIp, ports: Ports, tasks: &Tasks) {
         let job = Job::new("virtual IP assignment")
             .every(IDLE_INTERVAL)
             .only_while(handle.consensus.leader_condition())
@@ -78,6 +92,8 @@ impl AssignerJob {
             .quiet();
         let work = Self {
             assigner: Assigner::new(handle.consensus.me()),
+            tracker: ReachabilityTracker::default(),
+            ports,
             handle,
             started: Instant::now(),
             placement: Placement::default(),
@@ -86,11 +102,63 @@ impl AssignerJob {
         tasks.spawn_job(job, work);
     }
 
-    async fn collect_responses(&self, state: &ClusterState, own: Eligibility) -> Responses {
+    fn update_reachability(&mut self, state: &ClusterState, known: &Reachability) -> Reachability {
+        if state.nodes().len() == 1 {
+            // No other node is left that could see the end of a failure.
+            return Reachability {
+                address: known.address,
+                ..Reachability::default()
+            };
+        }
+        let probes = Probes {
+            now: self.started.elapsed(),
+            clock: clock::now(),
+            ports: &self.ports,
+            assignment: self.placement.assignment,
+            reports: &self.placement.probe_reports(state),
+        };
+        self.tracker.update(known, &probes)
+    }
+
+    /// Stores a new result. The outage that it ends is recorded first, so that a new leader cannot miss it.
+    async fn store_reachability(
+        &self,
+        state: &ClusterState,
+        term: u64,
+        known: &Reachability,
+        next: &Reachability,
+    ) -> Result<(), RoundError> {
+        tracing::info!(?next, "the reachability of the virtual IP has changed");
+        let consensus = &self.handle.consensus;
+        let mut commands = Vec::new();
+        if let Some(failure) = known
+            .failure
+            .as_ref()
+            .filter(|_| known.is_outage() && !next.is_outage())
+        {
+            commands = outage_since(failure.since, state, consensus.me()).record_commands(state)?;
+        }
+        commands.push(Reachability::SETTING.put_if_unchanged(state, next));
+        for command in commands {
+            consensus.propose_in_term(term, command, PROPOSAL_TIMEOUT.get()).await?;
+        }
+        Ok(())
+    }
+
+    async fn collect_responses(
+        &self,
+        state: &ClusterState,
+        own: Eligibility,
+        reachability: &Reachability,
+    ) -> Responses {
         let me = self.handle.consensus.me();
         let mut requests = Vec::new();
         for node in state.nodes().values() {
-            if node.id != me && Assigner::needs_response(node.id, own, self.placement.assignment) {
+            if node.id != me
+                && self
+                    .assigner
+                    .needs_response(node.id, own, self.placement.assignment, reachability)
+            {
                 requests.push(self.request_eligibility(node));
             }
         }
@@ -122,5 +190,25 @@ impl AssignerJob {
             node.id,
             details.map_or(Eligibility::Unable, |details| details.eligibility),
         ))
+    }
+}
+
+fn outage_since(start: Timestamp, state: &ClusterState, leader: NodeId) -> Outage {
+    let end = clock::now();
+    let config = state.database().replication_config.as_ref();
+    let primary = state.nodes().get(&config.map_or(leader, |config| config.primary));
+    let primary = primary.map(|node| node.name.clone()).unwrap_or_default();
+    let fault = DrillLock::read(state).and_then(|lock| lock.fault);
+    let is_drill = fault.is_some_and(|fault| (fault.from..=fault.until).contains(&start));
+    Outage {
+        start,
+        end,
+        seconds: end.duration_since(start).as_secs_f64(),
+        count: 1,
+        cause: OutageCause::VirtualIp,
+        planned: is_drill,
+        drill: is_drill,
+        primary_before: primary.clone(),
+        primary_after: primary,
     }
 }

@@ -1,10 +1,10 @@
-//! The node's handle to the virtual IP, and the state that its two jobs share.
+//! The node's handle to the virtual IP, and the state that its jobs share.
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::settings::SettingError;
+use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::{Consensus, is_drained};
 use conclave_runtime::{Tasks, job};
 use conclave_status::Problem;
@@ -12,15 +12,21 @@ use conclave_status::details::{Eligibility, VirtualIpDetails};
 use tokio::sync::watch;
 
 use crate::assigner_job::AssignerJob;
-use crate::decide::{ASSIGNMENT, Assignment, planned_move_timeout};
+use crate::decide::{ASSIGNMENT, Assignment, PROBE_REPORT, Ports, ProbeReport, planned_move_timeout};
 use crate::holder_job::HolderJob;
-use crate::serving::Endpoint;
+use crate::probe::{self, ProbeError, ProbeTargets, UserTrust};
+use crate::probe_job::ProbeJob;
+use crate::serving::{Endpoint, UserConnections};
 
 /// Options for [`VirtualIp::start`].
 pub struct VirtualIpOptions {
     /// The name of the network interface, if the configuration has one.
     pub interface: Option<String>,
+    /// Whether this node takes no part, because it is outside the users' network.
+    pub never_holds: bool,
     pub endpoints: Vec<Endpoint>,
+    /// The port of the REST API, which is one of the endpoints.
+    pub rest_port: u16,
 }
 
 /// This node's part in the virtual IP. Cheap to clone.
@@ -29,6 +35,9 @@ pub struct VirtualIp {
     pub(crate) consensus: Consensus,
     pub(crate) local: watch::Sender<LocalStatus>,
     pub(crate) is_stopping: watch::Sender<bool>,
+    pub(crate) user_connections: UserConnections,
+    /// It is set when the jobs start.
+    targets: Arc<OnceLock<Arc<ProbeTargets>>>,
     is_ready: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
@@ -39,6 +48,7 @@ pub(crate) struct LocalStatus {
     pub(crate) address: Option<IpAddr>,
     pub(crate) held_in_epoch: Option<u64>,
     pub(crate) problem: Option<Problem>,
+    pub(crate) never_holds: bool,
 }
 
 impl VirtualIp {
@@ -48,14 +58,27 @@ impl VirtualIp {
             consensus,
             local: watch::Sender::default(),
             is_stopping: watch::Sender::default(),
+            user_connections: UserConnections::default(),
+            targets: Arc::default(),
             is_ready: Arc::new(is_ready),
         }
     }
 
     /// Starts the jobs. Users' work must not be able to block the threads of `tasks`.
-    pub fn start(&self, options: VirtualIpOptions, tasks: &Tasks) {
+    pub fn start(&self, options: VirtualIpOptions, trust: UserTrust, tasks: &Tasks) {
+        let ports = Ports {
+            rest: options.rest_port,
+            all: options.endpoints.iter().map(|endpoint| endpoint.port).collect(),
+        };
+        let targets = ProbeTargets {
+            endpoints: options.endpoints.clone(),
+            ports: ports.clone(),
+            trust,
+        };
+        let targets = self.targets.get_or_init(|| Arc::new(targets));
+        ProbeJob::start(self.clone(), Arc::clone(targets), tasks);
         HolderJob::start(self.clone(), options, tasks);
-        AssignerJob::start(self.clone(), tasks);
+        AssignerJob::start(self.clone(), ports, tasks);
     }
 
     /// Returns this node's problem and details, or `None` if the cluster has no virtual IP.
@@ -72,6 +95,33 @@ impl VirtualIp {
         Some((local.problem, details))
     }
 
+    /// Probes the REST port now, and returns the node to which the address is assigned.
+    ///
+    /// # Errors
+    /// Fails if the address does not work from this node, or if this node has it.
+    pub async fn probe_holder(&self) -> Result<NodeId, ProbeError> {
+        // The status reports a setting that cannot be decoded.
+        let placement = || Placement::of(&self.consensus.state().borrow()).unwrap_or_default();
+        let name = self.consensus.state().borrow().virtual_ip_name().unwrap_or_default();
+        let (targets, address) = self
+            .targets
+            .get()
+            .zip(placement().address)
+            .ok_or(ProbeError::NoHolder)?;
+        let me = self.consensus.me();
+        if placement().assignment.holder == Some(me) {
+            return Err(ProbeError::LocalAddress);
+        }
+        for endpoint in targets
+            .endpoints
+            .iter()
+            .filter(|endpoint| endpoint.port == targets.ports.rest)
+        {
+            probe::request(endpoint, address, name.as_deref(), &targets.trust).await?;
+        }
+        placement().assignment.holder.ok_or(ProbeError::NoHolder)
+    }
+
     /// Lets the running requests finish, and hands the address over. The process never takes it again.
     pub async fn withdraw(&self) {
         self.is_stopping.send_replace(true);
@@ -84,7 +134,7 @@ impl VirtualIp {
 
     pub(crate) fn eligibility(&self, local: &LocalStatus) -> Eligibility {
         let is_stopping = *self.is_stopping.borrow();
-        let cannot_acquire = is_stopping || local.problem.is_some() || local.address.is_none();
+        let cannot_acquire = is_stopping || local.never_holds || local.problem.is_some() || local.address.is_none();
         let state = self.consensus.state().borrow().clone();
         if cannot_acquire && local.held_in_epoch.is_none() {
             Eligibility::Unable
@@ -117,6 +167,14 @@ impl Placement {
             address: Some(address),
             assignment: state.setting(&ASSIGNMENT)?.unwrap_or_default(),
         })
+    }
+
+    /// Returns the live nodes' reports about this placement.
+    pub(crate) fn probe_reports(self, state: &ClusterState) -> Vec<ProbeReport> {
+        let live = state.nodes().values().filter(|node| node.alive);
+        let reports = live.map(|node| state.setting_or_default(&PROBE_REPORT.of(node.id)));
+        let is_current = |report: &ProbeReport| report.address == self.address && report.epoch == self.assignment.epoch;
+        reports.filter(is_current).collect()
     }
 
     /// Waits until the applied state has another placement.

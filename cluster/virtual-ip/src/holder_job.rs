@@ -105,6 +105,7 @@ impl HolderJob {
             address: self.placement.address,
             held_in_epoch: self.held.as_ref().map(|_| self.placement.assignment.epoch),
             problem: failure.or_else(|| self.conflict.clone()).or(unconfirmed),
+            never_holds: self.options.never_holds,
         }
     }
 
@@ -117,7 +118,7 @@ impl HolderJob {
             self.failure = None;
             self.release().await?;
         }
-        let Some(address) = self.placement.address else {
+        let Some(address) = self.placement.address.filter(|_| !self.options.never_holds) else {
             return Ok(());
         };
         self.failure.take_if(|(_, until)| *until <= Instant::now());
@@ -233,7 +234,7 @@ impl HolderJob {
             None => {
                 let address = interface.address();
                 tracing::info!(%address, epoch = self.placement.assignment.epoch, "taking the virtual IP");
-                Listeners::start(address, &self.options.endpoints)?
+                Listeners::start(address, &self.options.endpoints, &self.handle.user_connections)?
             }
         };
         self.held = Some((interface.clone(), listeners));

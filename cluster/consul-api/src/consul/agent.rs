@@ -199,17 +199,18 @@ pub(super) fn version(request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     }))
 }
 
-pub(super) fn metrics(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn metrics(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     if request.value("format") == Some("prometheus") {
         let text = api
             .metrics_text()
+            .await
             .map_err(|error| ApiError::Failed(error.to_string()))?;
         return Ok(ApiResponse::with_content_type(
             conclave_telemetry::metrics::CONTENT_TYPE,
             text,
         ));
     }
-    request.json(&api.metrics_json())
+    request.json(&api.metrics_json().await)
 }
 
 /// Rejects Consul's join and leave requests. Nodes join with a token and are removed by an operator, using

@@ -110,7 +110,7 @@ async fn dispatch(api: &Api, endpoint: Endpoint, request: &ApiRequest) -> Result
         Endpoint::AgentSelf => agent::agent_self(api, request),
         Endpoint::AgentMembers => agent::members(api, request),
         Endpoint::AgentVersion => agent::version(request),
-        Endpoint::AgentMetrics => agent::metrics(api, request),
+        Endpoint::AgentMetrics => agent::metrics(api, request).await,
         Endpoint::AgentMembership => agent::reject_membership(request),
         Endpoint::AgentReload => Ok(agent::reload()),
         Endpoint::AgentMaintenance => agent_services::node_maintenance(api, request).await,

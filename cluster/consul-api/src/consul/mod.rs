@@ -43,6 +43,7 @@ pub use access::token;
 use error::ApiError;
 use request::ApiRequest;
 
+use crate::Autopilot;
 use crate::expiry::Renewer;
 use crate::leader_timeout::LeaderTimeout;
 use crate::metrics::{Metrics, WriteKind};
@@ -65,6 +66,7 @@ pub(crate) struct Api {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) session_ttl_min: Live<Duration>,
     pub(crate) removal_check: Option<crate::RemovalCheck>,
+    pub(crate) status: conclave_status_api::StatusCollector,
     pub(crate) snapshot_restore: tokio::sync::Mutex<()>,
     pub(crate) shutdown: Shutdown,
 }
@@ -133,14 +135,20 @@ impl Api {
         })
     }
 
-    fn metrics_text(&self) -> prometheus::Result<String> {
-        self.metrics
-            .consul_text(&self.consensus, self.renewer.expiry_manager.sessions())
+    async fn autopilot(&self) -> Autopilot {
+        Autopilot::of(&self.status.status().await)
     }
 
-    fn metrics_json(&self) -> Value {
-        self.metrics
-            .consul_json(&self.consensus, self.renewer.expiry_manager.sessions())
+    async fn metrics_text(&self) -> prometheus::Result<String> {
+        let autopilot = self.autopilot().await;
+        let sessions = self.renewer.expiry_manager.sessions();
+        self.metrics.consul_text(&self.consensus, sessions, &autopilot)
+    }
+
+    async fn metrics_json(&self) -> Value {
+        let autopilot = self.autopilot().await;
+        let sessions = self.renewer.expiry_manager.sessions();
+        self.metrics.consul_json(&self.consensus, sessions, &autopilot)
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::NodeRecord;
 use conclave_cluster_state::consul::member_uuid;
-use conclave_consensus::{ConsensusError, Role};
+use conclave_consensus::ConsensusError;
 use conclave_runtime::FailureTimeout;
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use super::{Api, duration};
 
 /// How long the removal of a peer waits until the cluster can spare it.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Autopilot's thresholds. A server is unhealthy if it lags by more entries or has been out of contact for longer.
+/// The thresholds that Consul's clients expect in autopilot's configuration.
 const MAX_TRAILING_LOGS: u64 = 250;
 const LAST_CONTACT_THRESHOLD: FailureTimeout = FailureTimeout::from_millis(700);
 
@@ -135,9 +135,9 @@ pub(super) async fn transfer_leader(api: &Api, request: &ApiRequest) -> Result<A
     request.json(&json!({"Success": true}))
 }
 
-/// Reports the health of each server from this node's Raft metrics. Only the leader knows the replication progress of
-/// the others.
+/// Reports the health of each server. Only the leader knows the replication progress of the others.
 pub(super) async fn autopilot_health(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let autopilot = api.autopilot().await;
     let facts = api.consensus.raft_status();
     let state = api.state();
     let leader = api.leader();
@@ -146,19 +146,9 @@ pub(super) async fn autopilot_health(api: &Api, request: &ApiRequest) -> Result<
     }
     let last = facts.last_log_index.unwrap_or(0);
     let mut server_rows = Vec::new();
-    let mut healthy_voters = 0_usize;
-    let mut voters = 0_usize;
     for (id, member) in &facts.members {
         let Some(node) = state.nodes().get(id) else { continue };
         let is_leader = leader == Some(*id);
-        let is_lagging = member.matched.is_some_and(|matched| matched + MAX_TRAILING_LOGS < last) && !is_leader;
-        let is_unresponsive = member
-            .since_last_ack
-            .is_some_and(|silence| silence > LAST_CONTACT_THRESHOLD.get())
-            && !is_leader;
-        let healthy = node.alive && !is_lagging && !is_unresponsive;
-        voters += usize::from(member.voter);
-        healthy_voters += usize::from(member.voter && healthy);
         let contact = if is_leader {
             Duration::ZERO
         } else {
@@ -174,19 +164,17 @@ pub(super) async fn autopilot_health(api: &Api, request: &ApiRequest) -> Result<
             "LastContact": duration::format_duration(contact),
             "LastTerm": facts.term,
             "LastIndex": if is_leader { last } else { member.matched.unwrap_or(last) },
-            "Healthy": healthy,
+            "Healthy": autopilot.healthy_servers.contains(id),
             "Voter": member.voter,
             "StableSince": node.down_since.unwrap_or(node.joined_at).to_string(),
         }));
     }
-    let quorum = conclave_cluster_state::Quorum::of(voters).majority();
-    let all_healthy = server_rows.iter().all(|server| server["Healthy"] == true);
     let body = json!({
-        "Healthy": all_healthy && facts.role != Role::Stopped,
-        "FailureTolerance": healthy_voters.saturating_sub(quorum),
+        "Healthy": autopilot.is_healthy,
+        "FailureTolerance": autopilot.failure_tolerance,
         "Servers": server_rows,
     });
-    let status = if body["Healthy"] == true {
+    let status = if autopilot.is_healthy {
         StatusCode::OK
     } else {
         StatusCode::TOO_MANY_REQUESTS
@@ -194,7 +182,7 @@ pub(super) async fn autopilot_health(api: &Api, request: &ApiRequest) -> Result<
     Ok(request.json(&body)?.with_status(status))
 }
 
-/// Returns the thresholds in use. Membership is managed automatically by other rules, which are not configurable.
+/// Returns fixed values. The cluster's status decides the health, and no server is removed automatically.
 pub(super) fn autopilot_configuration(request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     request.json(&json!({
         "CleanupDeadServers": false,

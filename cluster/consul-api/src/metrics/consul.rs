@@ -7,6 +7,7 @@ use conclave_telemetry::metrics::{Samples, encode, resident_bytes, sample_memory
 use serde_json::{Value, json};
 
 use super::Metrics;
+use crate::Autopilot;
 
 /// Metric values under Consul's names. Durations are in milliseconds.
 struct ConsulMetrics<'a> {
@@ -16,13 +17,13 @@ struct ConsulMetrics<'a> {
 }
 
 impl Metrics {
-    fn consul_metrics<'a>(&'a self, consensus: &'a Consensus, sessions: usize) -> ConsulMetrics<'a> {
+    fn consul_metrics<'a>(
+        &'a self,
+        consensus: &'a Consensus,
+        sessions: usize,
+        autopilot: &Autopilot,
+    ) -> ConsulMetrics<'a> {
         let facts = consensus.raft_status();
-        let state = consensus.state();
-        let nodes = state.borrow().nodes().clone();
-        let alive = nodes.values().filter(|node| node.alive).count();
-        let voters = facts.members.values().filter(|member| member.voter).count();
-        let tolerated = conclave_cluster_state::Quorum::of(voters).spare(alive.min(voters));
         let flag = |on: bool| f64::from(u8::from(on));
         let contact_ages = facts.members.values().filter_map(|member| member.since_last_ack);
         let last_contact_ms = contact_ages.max().unwrap_or_default().as_secs_f64() * 1000.0;
@@ -33,8 +34,8 @@ impl Metrics {
             ("consul_raft_commitIndex", committed as f64),
             ("consul_raft_appliedIndex", facts.applied.unwrap_or(0) as f64),
             ("consul_session_ttl_active", sessions as f64),
-            ("consul_autopilot_healthy", flag(alive == nodes.len())),
-            ("consul_autopilot_failure_tolerance", tolerated as f64),
+            ("consul_autopilot_healthy", flag(autopilot.is_healthy)),
+            ("consul_autopilot_failure_tolerance", autopilot.failure_tolerance as f64),
             ("consul_raft_state_leader", flag(facts.role == Role::Leader)),
             ("consul_raft_state_candidate", flag(facts.role == Role::Candidate)),
             ("consul_runtime_alloc_bytes", resident_bytes().unwrap_or(0) as f64),
@@ -66,12 +67,17 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn consul_text(&self, consensus: &Consensus, sessions: usize) -> prometheus::Result<String> {
+    pub(crate) fn consul_text(
+        &self,
+        consensus: &Consensus,
+        sessions: usize,
+        autopilot: &Autopilot,
+    ) -> prometheus::Result<String> {
         let ConsulMetrics {
             gauges,
             counters,
             timings,
-        } = self.consul_metrics(consensus, sessions);
+        } = self.consul_metrics(consensus, sessions, autopilot);
         let mut samples = Samples::default();
         for (name, value) in gauges {
             samples.gauge(name, name, &[], value);
@@ -86,12 +92,12 @@ impl Metrics {
         encode(&[samples.into_families(), self.registered_families()].concat())
     }
 
-    pub(crate) fn consul_json(&self, consensus: &Consensus, sessions: usize) -> Value {
+    pub(crate) fn consul_json(&self, consensus: &Consensus, sessions: usize, autopilot: &Autopilot) -> Value {
         let ConsulMetrics {
             gauges,
             counters,
             timings,
-        } = self.consul_metrics(consensus, sessions);
+        } = self.consul_metrics(consensus, sessions, autopilot);
         // In the JSON format, Consul's names contain dots.
         let dotted = |name: &str| name.replace('_', ".");
         let gauges: Vec<_> = gauges

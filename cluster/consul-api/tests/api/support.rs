@@ -93,6 +93,7 @@ impl Node {
                 let status_api = StatusApi::start(&consensus, registry.clone(), &tasks).unwrap();
                 let api_options = ConsulApiOptions {
                     removal_check: None,
+                    status: status_api.collector(),
                     registry,
                     identity: identity.clone(),
                     session_ttl_min: Duration::from_secs(1).into(),
@@ -350,5 +351,12 @@ impl Client {
 
 /// Returns the health report of a node that lacks no files, which the removal of a peer requires.
 fn report() -> Value {
-    serde_json::json!({"parts": {"files": {"details": {"seen": 0, "missing": 0, "edits": 0}}}})
+    let mut report = conclave_status::example::report(1);
+    report.clock = conclave_runtime::clock::now();
+    report.parts.files = conclave_status::example::component(Default::default());
+    let mut report = serde_json::json!(report);
+    // These nodes have no file service. A node that does not count lost files is not asked to check its files.
+    report["parts"]["files"]["details"].as_object_mut().unwrap().remove("lost");
+    report["parts"].as_object_mut().unwrap().remove("postgres");
+    report
 }

@@ -68,6 +68,19 @@ pub struct HistoryEvent {
     pub step: Option<String>,
 }
 
+impl HistoryEvent {
+    /// Removes other systems' error texts, which releases up to 0.5 have recorded.
+    fn redacted(mut self) -> Self {
+        if let Some(text) = self.code.and_then(CauseCode::public_description) {
+            self.text = match self.kind {
+                EventKind::CauseEnded => format!("resolved: {text}"),
+                _ => text,
+            };
+        }
+        self
+    }
+}
+
 /// A page of the history.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -104,7 +117,7 @@ pub(crate) fn events_after(
     let read = |id| {
         state
             .setting(&slot(id))
-            .map(|event| event.filter(|event| event.id == id))
+            .map(|event| event.filter(|event| event.id == id).map(HistoryEvent::redacted))
     };
     let events = (first_id..=last_id).map(read).filter_map(Result::transpose);
     head.err().map(Err).into_iter().chain(events)

@@ -12,7 +12,7 @@ use nix::time::ClockId;
 use prometheus::Registry;
 
 pub(crate) use records::sample_records;
-pub(crate) use status::sample_status;
+pub use status::sample_status;
 
 pub(crate) fn register(registry: &Registry, consensus: &Consensus) -> prometheus::Result<()> {
     let consensus = consensus.clone();

@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use super::backups::sample_backups;
 
-pub(crate) fn sample_status(samples: &mut Samples, status: &ClusterStatus, is_ready: bool) {
+/// Adds the metrics of the cluster's status, and of the responding node's report in it.
+pub fn sample_status(samples: &mut Samples, status: &ClusterStatus, is_ready: bool) {
     for health in Health::ALL {
         let help = "1 for the cluster's status as this node sees it, and 0 for the other values.";
         samples.flag(
@@ -17,12 +18,9 @@ pub(crate) fn sample_status(samples: &mut Samples, status: &ClusterStatus, is_re
             status.status == health,
         );
     }
-    for code in CauseCode::ALL {
-        let count = status.causes.iter().filter(|cause| cause.code == *code).count();
-        let labels = [("code", code.as_str()), ("severity", code.severity().as_str())];
-        let help = "Number of causes in the cluster's status, by code.";
-        samples.gauge("conclave_cluster_causes", help, &labels, count as f64);
-    }
+    sample_causes(samples, status);
+    let help = "1 while a drill is running.";
+    samples.flag("conclave_drill_running", help, &[], status.drill.is_some());
     let help = "Number of nodes that can still fail without stopping writes.";
     samples.gauge(
         "conclave_cluster_failure_tolerance_nodes",
@@ -47,6 +45,29 @@ pub(crate) fn sample_status(samples: &mut Samples, status: &ClusterStatus, is_re
         sample_backups(samples, status, report);
         sample_components(samples, report);
         sample_tasks(samples, report);
+    }
+}
+
+fn sample_causes(samples: &mut Samples, status: &ClusterStatus) {
+    let roots = status.root_causes();
+    for code in CauseCode::ALL {
+        let labels = [("code", code.as_str()), ("severity", code.severity().as_str())];
+        let count = status.causes.iter().filter(|cause| cause.code == *code).count();
+        let help = "Number of causes in the cluster's status, by code.";
+        samples.gauge("conclave_cluster_causes", help, &labels, count as f64);
+        let root_count = roots.iter().filter(|root| root.cause.code == *code).count();
+        let help = "Number of those causes that do not follow from another one.";
+        samples.gauge("conclave_cluster_root_causes", help, &labels, root_count as f64);
+    }
+    // A node without a quorum cannot tell whether the others have failed.
+    for node in status.nodes.iter().filter(|_| !status.minority) {
+        let help = "1 for each `node` that does not respond to this one. It is absent without a quorum.";
+        samples.flag(
+            "conclave_node_down",
+            help,
+            &[("node", &node.name)],
+            node.report.is_none(),
+        );
     }
 }
 
@@ -111,6 +132,12 @@ fn sample_node(samples: &mut Samples, report: &NodeReport) {
     let expiry = report.certificate().map(|certificate| unix_time(certificate.until));
     let help = "Unix time at which the node's certificate expires.";
     if_known("conclave_certificate_expiry_timestamp_seconds", help, expiry);
+    let providers = report.secrets().map(|secrets| secrets.unavailable_providers as f64);
+    let help = "Number of the tenants' secrets providers that this node cannot read.";
+    if_known("conclave_secrets_providers_unavailable", help, providers);
+    let stuck = report.store().map(|store| store.stuck_executions.len() as f64);
+    let help = "Number of executions without progress for `workflows.stuck_after`, up to 10.";
+    if_known("conclave_executions_stuck", help, stuck);
     let missing = report.files().map(|files| files.missing as f64);
     if_known(
         "conclave_files_missing",

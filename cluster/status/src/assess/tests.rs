@@ -297,7 +297,7 @@ fn missing_recovery_point_is_late_when_the_backup_is_older_than_the_maximum_lag(
 #[test]
 fn problems_in_the_database_are_reported_once() {
     let store = json!({
-        "maintenance_since": Timestamp::UNIX_EPOCH, "stuck_executions": [uuid::Uuid::nil()],
+        "maintenance_since": Timestamp::UNIX_EPOCH, "unstarted_executions": [uuid::Uuid::nil()],
         "sessions": 190, "max_sessions": 197, "blocked_sessions": 6, "blocking_pids": [4711],
     });
     let status = assessed(3, |status, _| {

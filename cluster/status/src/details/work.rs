@@ -69,6 +69,8 @@ pub struct SecretsDetails {
     pub unreadable: u64,
     /// Whether values are encrypted with a key that no backup contains.
     pub key_without_backup: bool,
+    /// The number of the tenants' secrets providers that this node cannot read.
+    pub unavailable_providers: usize,
 }
 
 /// What a node sees in the database.
@@ -85,6 +87,8 @@ pub struct StoreDetails {
     pub maintenance_since: Option<Timestamp>,
     /// The IDs of up to ten executions that have made no progress for too long.
     pub stuck_executions: Vec<Uuid>,
+    /// The IDs of up to ten executions that no manager has started in time. The others wait for a tenant's own work.
+    pub unstarted_executions: Vec<Uuid>,
     /// The number of sessions on the primary.
     pub sessions: u32,
     /// The number of sessions that the managers and the logins can open together.

@@ -45,9 +45,9 @@ impl DrillReport {
                         h2 { "Writes" }
                         (steps(&self.steps))
                         p.dim {
-                            "The drill also writes to the affected node, so failed writes are expected and are not an "
-                            "objective: the client gets an error or a timeout, and can retry. A lost write was "
-                            "acknowledged and is missing afterwards. One lost write fails the drill."
+                            "Writes may fail at the affected node and during the failover: the client gets an error or "
+                            "a timeout, and can retry. Any other failure fails the drill. So does a lost write, which "
+                            "was acknowledged and is missing afterwards."
                         }
                     }
                     @if let Some(restore) = &self.restore { h2 { "Restore" } p { (restore.describe()) } }
@@ -112,6 +112,7 @@ impl DrillReport {
         html! { ol {
             @for step in &self.steps { li {
                 code { (step.step) } " " (step.description)
+                @for finding in step.findings() { div.dim { (finding) } }
                 @if let Some((writes, pause)) = step.user_writes.as_ref().zip(step.node_pause_seconds) { div.dim {
                     "Through the users' address, " (writes.failed) " of " (writes.acknowledged + writes.failed)
                     " writes failed. At the nodes' own addresses, writes paused for " (seconds(pause)) "."

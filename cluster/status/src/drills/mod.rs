@@ -3,12 +3,15 @@
 
 mod html;
 mod lock;
+mod running;
 mod storage;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub use lock::{DrillLock, FaultWindow};
+pub use running::RunningDrill;
+pub(crate) use running::explain_drill;
 pub use storage::SignedDrillReport;
 
 /// The state of a drill.
@@ -122,6 +125,30 @@ pub struct UserWrites {
     pub failed: usize,
 }
 
+/// The writes of one step that were rejected or timed out, by their reason.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct FailedWrites {
+    /// The writes that were sent to the affected node while it had the fault or was recovering.
+    pub at_faulty_node: usize,
+    /// The other writes that overlapped a pause. The objective `pause_seconds` limits those pauses.
+    pub during_failover: usize,
+    /// The writes that should have succeeded.
+    pub unexpected: usize,
+}
+
+impl FailedWrites {
+    fn describe(self, node: &str) -> String {
+        let reasons = [
+            (self.at_faulty_node, format!("sent to {node}, which had the fault")),
+            (self.during_failover, "during the failover".to_owned()),
+            (self.unexpected, "that should have succeeded".to_owned()),
+        ];
+        let present = reasons.into_iter().filter(|(count, _)| *count > 0);
+        let texts: Vec<String> = present.map(|(count, reason)| format!("{count} {reason}")).collect();
+        texts.join(", ")
+    }
+}
+
 /// The workflow operations of one step.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct OperationCounts {
@@ -138,8 +165,8 @@ pub struct OperationCounts {
 /// A limit, and the worst value of any step.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Objective {
-    /// `pause_seconds`, `lost_writes`, `healing_seconds`, `repeated_operations`, `lost_files`,
-    /// `faults_without_operation` or `failed_restores`.
+    /// `pause_seconds`, `lost_writes`, `healing_seconds`, `faults_without_effect`, `faults_without_service`,
+    /// `unexpected_failures`, `repeated_operations`, `lost_files`, `faults_without_operation` or `failed_restores`.
     pub name: String,
     pub limit: f64,
     pub measured: Option<f64>,
@@ -173,7 +200,8 @@ pub struct StepReport {
     /// The fault in plain words.
     #[serde(default)]
     pub description: String,
-    /// The planned duration of the fault. A switchover and `kill-database` have none.
+    /// The duration of the fault, which is the planned one until it has ended. A switchover and `kill-database` have
+    /// none.
     pub fault_seconds: Option<f64>,
     /// The sum of the longest pause and all other pauses of at least one second.
     pub total_pause_seconds: Option<f64>,
@@ -181,6 +209,32 @@ pub struct StepReport {
     pub node_pause_seconds: Option<f64>,
     pub user_writes: Option<UserWrites>,
     pub operations: Option<OperationCounts>,
+    /// The reasons of the writes in `failed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failures: Option<FailedWrites>,
+    /// Whether the fault was seen to disturb the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub took_effect: Option<bool>,
+    /// Whether users' writes were acknowledged again while the fault lasted. It is absent for a single node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub was_served: Option<bool>,
+}
+
+impl StepReport {
+    /// Explains the failed writes, and what the fault has failed to show, in sentences.
+    pub fn findings(&self) -> Vec<String> {
+        let mut findings = Vec::new();
+        if self.took_effect == Some(false) {
+            findings.push(format!("The fault was not seen to take effect on {}.", self.node));
+        }
+        if self.was_served == Some(false) {
+            findings.push("Users' writes did not resume while the fault lasted.".to_owned());
+        }
+        if let Some(failures) = self.failures.filter(|_| self.failed > Some(0)) {
+            findings.push(format!("Failed writes: {}.", failures.describe(&self.node)));
+        }
+        findings
+    }
 }
 
 /// A part of a step. Its times count from the fault.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
 use conclave_runtime::FailureTimeout;
+use conclave_status::Reachability;
 use conclave_status::details::Eligibility;
 
 use super::{Assignment, HANDOVER_TIMEOUT, planned_move_timeout};
@@ -43,14 +44,26 @@ impl Assigner {
     }
 
     /// Returns whether the next decision depends on a peer's response.
-    pub(crate) fn needs_response(peer: NodeId, own: Eligibility, current: Assignment) -> bool {
-        own != Eligibility::Ready || current.holder == Some(peer)
+    pub(crate) fn needs_response(
+        &self,
+        peer: NodeId,
+        own: Eligibility,
+        current: Assignment,
+        reachability: &Reachability,
+    ) -> bool {
+        own != Eligibility::Ready || reachability.avoided.contains(&self.me) || current.holder == Some(peer)
     }
 
     /// Returns the assignment that should replace `current`, if any.
-    pub(crate) fn decide(&mut self, now: Duration, current: Assignment, responses: &Responses) -> Option<Assignment> {
+    pub(crate) fn decide(
+        &mut self,
+        now: Duration,
+        current: Assignment,
+        responses: &Responses,
+        reachability: &Reachability,
+    ) -> Option<Assignment> {
         self.record(now, responses);
-        let best = self.best_candidate(now, current);
+        let best = self.best_candidate(now, current, &reachability.avoided);
         let working = current
             .holder
             .filter(|node| self.eligibility(*node) != Eligibility::Unable);
@@ -70,7 +83,8 @@ impl Assigner {
             Eligibility::Unready => (UNREADY_DELAY.get(), HANDOVER_TIMEOUT.get()),
             _ => (Duration::ZERO, planned_move_timeout()),
         };
-        if waited >= timeout {
+        // A holder that nobody reaches has no requests to finish.
+        if waited >= timeout || (reachability.is_outage() && reachability.avoided.contains(&holder)) {
             return Some(current.moved_to(successor));
         }
         let is_due = waited >= delay && current.successor != Some(successor);
@@ -92,7 +106,7 @@ impl Assigner {
         response.map_or(Eligibility::Unable, |(eligibility, _)| *eligibility)
     }
 
-    fn best_candidate(&self, now: Duration, current: Assignment) -> Option<NodeId> {
+    fn best_candidate(&self, now: Duration, current: Assignment, avoided: &[NodeId]) -> Option<NodeId> {
         let nodes = self.recent.keys().copied();
         let candidates = nodes.filter(|node| self.eligibility(*node) < Eligibility::Stopping);
         candidates.min_by_key(|node| {
@@ -100,7 +114,11 @@ impl Assigner {
             let is_stable_leader = is_leader && now >= self.failback_at;
             let is_holder = current.holder == Some(*node);
             let is_successor = current.successor == Some(*node);
+            // If the address has failed everywhere, it returns to the first node, where it last worked.
+            let failure_order = avoided.iter().position(|other| other == node);
             (
+                self.eligibility(*node) == Eligibility::Unready,
+                failure_order,
                 self.eligibility(*node),
                 !is_stable_leader,
                 !is_holder,

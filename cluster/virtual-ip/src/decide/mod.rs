@@ -2,20 +2,25 @@
 
 mod assigner;
 mod holder;
+mod prober;
+mod reachability;
 #[cfg(test)]
 mod simulation;
 
 use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
-use conclave_cluster_state::settings::{Setting, virtual_ip_assignment};
+use conclave_cluster_state::settings::{Setting, SettingFamily, virtual_ip_assignment, virtual_ip_probe};
 use conclave_runtime::FailureTimeout;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use assigner::{Assigner, Responses};
 pub(crate) use holder::{Action, Admission, Holder, Observation};
+pub(crate) use prober::{PortResult, Ports, ProbeReport, Prober};
+pub(crate) use reachability::{Probes, ReachabilityTracker};
 
 pub(crate) const ASSIGNMENT: Setting<Assignment> = virtual_ip_assignment();
+pub(crate) const PROBE_REPORT: SettingFamily<ProbeReport> = virtual_ip_probe();
 /// The kernel removes the address this long after its last renewal.
 pub(crate) const LIFETIME: FailureTimeout = FailureTimeout::from_secs(3);
 /// A linearizable read confirms the assignment only if it started at most this long ago.

@@ -82,9 +82,10 @@ impl Interface {
         if !link.is_up {
             return Err(VirtualIpError::InterfaceDown(link.name.clone()));
         }
-        // With its subnet's prefix, an IPv4 address is secondary, and never the source of this machine's connections.
-        let prefix = subnet_prefix(link).unwrap_or(if address.is_ipv4() { 32 } else { 128 });
-        if is_reserved(address, prefix) {
+        // An address without a subnet is never the source of this machine's connections. One with a subnet would
+        // become that if the machine's own address were removed for a moment.
+        let prefix = if address.is_ipv4() { 32 } else { 128 };
+        if subnet_prefix(link).is_some_and(|subnet| is_reserved(address, subnet)) {
             return Err(VirtualIpError::Reserved(address));
         }
         let responders = links.iter().filter(|other| other.is_up && !other.has_master);
@@ -186,9 +187,9 @@ mod tests {
             is_virtual,
         });
         for (address, name, expected) in [
-            ("10.1.0.255", None, "eth1/8"),
-            ("10.2.0.9", None, "eth2/24"),
-            ("fd00::9", None, "eth2/64"),
+            ("10.1.0.255", None, "eth1/32"),
+            ("10.2.0.9", None, "eth2/32"),
+            ("fd00::9", None, "eth2/128"),
             ("fd01::9", Some("eth1"), "eth1/128"),
             ("fd01::9", None, "no Ethernet interface has a subnet"),
             ("10.2.0.1", Some("eth1"), "own addresses"),

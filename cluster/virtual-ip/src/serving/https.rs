@@ -4,14 +4,14 @@ use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderValue, Version, header};
+use axum::http::{HeaderValue, StatusCode, Version, header};
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use conclave_net::ConnectionServer;
 use conclave_runtime::{Backoff, ShutdownTrigger};
 use futures::StreamExt;
@@ -19,8 +19,10 @@ use socket2::{SockRef, Socket};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use super::sockets;
+use super::{UserConnections, sockets};
 
+/// The path that the other nodes request. It bypasses the API, so that probes do not count as users' requests.
+pub(crate) const PROBE_PATH: &str = "/health/virtual-ip";
 /// A busy client gets `Connection: close` within this time, and so does not send a request into a closing connection.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How much longer a new connection may take to send its first request during a drain.
@@ -33,6 +35,9 @@ struct Connection {
     is_draining: watch::Receiver<bool>,
     has_request: Arc<AtomicBool>,
     close: ShutdownTrigger,
+    users: UserConnections,
+    /// The port, unless the client is on this machine.
+    remote_port: Option<u16>,
 }
 
 /// Returns once the connection has closed and the client has received all responses.
@@ -42,12 +47,16 @@ pub(super) async fn serve(
     stream: TcpStream,
     from: SocketAddr,
     is_draining: watch::Receiver<bool>,
+    users: UserConnections,
 ) -> io::Result<()> {
     let socket = SockRef::from(&stream).try_clone()?;
+    let local = stream.local_addr()?;
     let connection = Connection {
         is_draining,
         has_request: Arc::default(),
         close: ShutdownTrigger::new(),
+        users,
+        remote_port: (from.ip() != local.ip()).then_some(local.port()),
     };
     let middleware = from_fn_with_state(connection.clone(), handle_request);
     let router = Router::new().fallback_service(router).layer(middleware);
@@ -87,7 +96,13 @@ impl Connection {
 }
 
 async fn handle_request(State(connection): State<Connection>, request: Request, next: Next) -> Response {
-    connection.has_request.store(true, Ordering::Relaxed);
+    if request.uri().path() == PROBE_PATH {
+        return StatusCode::NO_CONTENT.into_response();
+    }
+    let is_first = !connection.has_request.swap(true, Ordering::Relaxed);
+    if let Some(port) = connection.remote_port.filter(|_| is_first) {
+        connection.users.lock().insert(port, Instant::now());
+    }
     let is_http1 = request.version() < Version::HTTP_2;
     let mut response = next.run(request).await;
     if *connection.is_draining.borrow() {

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
+pub(crate) use https::PROBE_PATH;
 pub use sockets::share_port;
 
 use crate::VirtualIpError;
@@ -64,20 +65,29 @@ impl Protocol {
 /// The time at which each open HTTPS connection was accepted, in that order.
 type OpenConnections = Arc<Mutex<BTreeMap<u64, Instant>>>;
 
+/// For each HTTPS port, the time at which a user on another machine last sent the first request of a connection.
+pub(crate) type UserConnections = Arc<Mutex<BTreeMap<u16, Instant>>>;
+
 /// The listeners on the virtual IP. Dropping this value closes them and their connections.
 pub(crate) struct Listeners {
     sockets: Vec<std::net::TcpListener>,
     is_draining: watch::Sender<bool>,
     open: OpenConnections,
+    user_connections: UserConnections,
     stop: ShutdownTrigger,
 }
 
 impl Listeners {
-    pub(crate) fn start(address: IpAddr, endpoints: &[Endpoint]) -> Result<Self, VirtualIpError> {
+    pub(crate) fn start(
+        address: IpAddr,
+        endpoints: &[Endpoint],
+        user_connections: &UserConnections,
+    ) -> Result<Self, VirtualIpError> {
         let mut listeners = Self {
             sockets: Vec::new(),
             is_draining: watch::Sender::new(false),
             open: OpenConnections::default(),
+            user_connections: Arc::clone(user_connections),
             stop: ShutdownTrigger::new(),
         };
         for endpoint in endpoints {
@@ -102,6 +112,7 @@ impl Listeners {
             endpoint: endpoint.clone(),
             is_draining: self.is_draining.subscribe(),
             open: Arc::clone(&self.open),
+            user_connections: Arc::clone(&self.user_connections),
             relay_permits: Semaphore::new(MAX_RELAYED_CONNECTIONS),
             stop: self.stop.signal(),
         });
@@ -138,6 +149,7 @@ struct Port {
     endpoint: Endpoint,
     is_draining: watch::Receiver<bool>,
     open: OpenConnections,
+    user_connections: UserConnections,
     relay_permits: Semaphore,
     stop: Shutdown,
 }
@@ -161,7 +173,8 @@ impl Port {
         sockets::set_short_keepalive(&stream)?;
         match &self.endpoint.protocol {
             Protocol::Https(server, router) => {
-                https::serve(server, router.clone(), stream, from, self.is_draining.clone()).await
+                let users = Arc::clone(&self.user_connections);
+                https::serve(server, router.clone(), stream, from, self.is_draining.clone(), users).await
             }
             Protocol::Relay { target, .. } => {
                 drop(entry);

@@ -193,6 +193,7 @@ declare_keys! {
         address: LIVE.cluster_only(),
         name: LIVE.cluster_only(),
         interface: NODE,
+        never_hold: NODE,
     }
 }
 

@@ -19,6 +19,9 @@ pub struct VirtualIpSection {
     pub name: Option<Host>,
     /// This node's network interface for the address. The default is the interface whose subnet contains it.
     pub interface: Option<String>,
+    /// Whether this node neither holds nor probes the address, because it is outside the users' network.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub never_hold: bool,
 }
 
 impl VirtualIpSection {

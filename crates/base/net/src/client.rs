@@ -22,6 +22,8 @@ use crate::{AddressBook, NetError, NodeIdentity, host_port, split_host_port};
 
 /// Connect timeout within the cluster. A peer on the same network that takes longer is treated as down.
 pub(crate) const CONNECT_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1500);
+/// A joining node may know its peer by any name, and every node's certificate includes this one.
+const ANY_NODE: &str = "localhost";
 /// Interval between HTTP/2 pings, which detect a peer that disappeared without a TCP reset.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1000);
 const KEEP_ALIVE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(1500);
@@ -118,11 +120,8 @@ pub fn join_channel(ca_fingerprint: &str, address: &str) -> Result<Channel, NetE
         tls: TlsConnector::from(Arc::new(joining_client(ca_fingerprint)?)),
         tcp: Dialer::default(),
     };
-    // The peer may be given by any of its names, and every node's certificate includes this one.
     let address = address.to_owned();
-    channel(&Handle::current(), connector, "localhost".into(), move || {
-        address.clone()
-    })
+    channel(&Handle::current(), connector, ANY_NODE.into(), move || address.clone())
 }
 
 /// Spawns a channel's tasks on a fixed runtime. The tasks exit when the last clone of the channel is dropped.
@@ -165,8 +164,12 @@ fn channel(
 }
 
 async fn connect(connector: &TlsDialer, server_name: &str, address: &str) -> Result<PeerStream, NetError> {
+    let peer = match server_name {
+        ANY_NODE => address.to_owned(),
+        _ => format!("{server_name} at {address}"),
+    };
     let failed = |reason: String| NetError::Connect {
-        peer: format!("{server_name} at {address}"),
+        peer: peer.clone(),
         reason,
     };
     let name = ServerName::try_from(server_name.to_owned()).map_err(|error| failed(error.to_string()))?;
@@ -177,9 +180,9 @@ async fn connect(connector: &TlsDialer, server_name: &str, address: &str) -> Res
     };
     match tokio::time::timeout(CONNECT_TIMEOUT.get(), connecting).await {
         Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => Err(NetError::ConnectionRejected {
-            peer: format!("{server_name} at {address}"),
-        }),
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
+            Err(NetError::ConnectionRejected { peer })
+        }
         Ok(Err(error)) => Err(failed(error.to_string())),
         Err(_) => Err(failed(format!(
             "timed out connecting after {} ms",

@@ -40,6 +40,7 @@ mod server;
 mod socket_options;
 mod tls;
 mod trust;
+mod user_connector;
 mod verifiers;
 mod webhook;
 
@@ -69,4 +70,5 @@ pub use read_ahead::ReadAhead;
 pub use server::{AcceptedStream, ConnectionServer, accept_peers, bind, serve};
 pub use socket_options::configure_dialed;
 pub use tls::{ServerTls, external_client, install_crypto_provider, user_client};
+pub use user_connector::UserConnector;
 pub use webhook::{InvalidWebhook, WebhookFailure, WebhookMessage, WebhookReceiver};

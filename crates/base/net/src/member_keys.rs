@@ -183,6 +183,20 @@ impl MemberKeys {
         secrets.flatten().map(|secret| secret.derive(purpose)).collect()
     }
 
+    /// Returns the value of the `Authorization` header with which a member identifies itself for `purpose`.
+    pub fn authorization(&self, purpose: &str) -> String {
+        let password = self.passwords(purpose).into_iter().next().unwrap_or_default();
+        format!("Bearer {password}")
+    }
+
+    /// Returns whether a header is the [`Self::authorization`] of a trusted generation.
+    pub fn accepts_authorization(&self, purpose: &str, header: &[u8]) -> bool {
+        // The time that a comparison of hashes takes reveals nothing about the password.
+        let given = crate::sha256_hex(header);
+        let is_given = |password: &String| crate::sha256_hex(format!("Bearer {password}").as_bytes()) == given;
+        self.passwords(purpose).iter().any(is_given)
+    }
+
     /// Returns the member certificate followed by its private key, as PEM.
     pub(crate) fn certificate_and_key_pem(&self) -> String {
         let inner = self.0.load();

@@ -4,8 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
+use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 
 use crate::verifiers::provider;
@@ -73,6 +75,16 @@ impl PublicCertificate {
     /// Returns whether the chain or the system's CA bundle contains the root.
     pub fn has_root(&self) -> bool {
         self.loaded.load().root_pem().is_some()
+    }
+
+    /// Returns whether a client that connects to `name` would accept the names in the certificate.
+    pub fn is_valid_for(&self, name: &str) -> bool {
+        let loaded = self.loaded.load();
+        let check = || {
+            let leaf = ParsedCertificate::try_from(loaded.certified.cert.first()?).ok()?;
+            verify_server_name(&leaf, &ServerName::try_from(name).ok()?).ok()
+        };
+        check().is_some()
     }
 
     pub(crate) fn certified(&self) -> Arc<CertifiedKey> {

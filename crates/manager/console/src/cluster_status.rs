@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use conclave_status::{CauseCode, ClusterStatus, Health};
+use conclave_status::{Administrator, CauseCode, ClusterStatus, Health, Service};
 use http::Request;
 use serde::de::DeserializeOwned;
 
@@ -90,6 +90,13 @@ impl ClusterStatusCache {
         parse_response(self.fetch(path).await?).await
     }
 
+    /// Returns the status with other systems' error texts, which only an administrator may see.
+    pub(crate) async fn detailed_status(&self) -> Result<Arc<ClusterStatus>, ApiError> {
+        let head = Request::get("/v1/cluster/status").extension(Administrator);
+        let response = request(&self.api, head.body(Body::empty()).unwrap_or_default()).await?;
+        parse_response(response).await.map(Arc::new)
+    }
+
     /// Returns the response of `/v1/cluster/status`, from the cache if it is fresh.
     pub(crate) async fn status(&self) -> Result<Arc<ClusterStatus>, ApiError> {
         let _permit = self.refresh_lock.lock().await;
@@ -107,5 +114,6 @@ impl ClusterStatusCache {
 fn is_database_down(status: &ClusterStatus) -> bool {
     let store = status.own_report().and_then(|report| report.parts.store.as_ref());
     let is_unreachable = store.is_some_and(|store| store.health.code == Some(CauseCode::DatabaseUnreachable));
-    is_unreachable || status.status == Health::Unavailable
+    let is_unavailable = |service| status.service(service).health == Some(Health::Unavailable);
+    is_unreachable || is_unavailable(Service::Database) || is_unavailable(Service::Consul)
 }

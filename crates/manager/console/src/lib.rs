@@ -82,6 +82,13 @@ struct Console {
     write_availability: watch::Receiver<WriteAvailability>,
 }
 
+/// Returns the HTML in which the console shows the cluster's health and its causes.
+pub fn render_verdict(status: &conclave_status::ClusterStatus) -> String {
+    let mut html = pages::render_cluster_status(status).into_string();
+    html += &pages::render_causes(status).into_string();
+    html
+}
+
 /// Starts the console and returns the routes under `/console` and the redirects to it.
 ///
 /// # Errors

@@ -88,7 +88,7 @@ impl Executor {
             operations: operations + self.inner.without_permit.count(),
             waiting,
             drained: Some(self.is_drained()),
-            custom_workflows: Some(self.custom_workflow_count()),
+            custom_workflows: Some(self.lock_recorders().len()),
             ..ExecutorDetails::default()
         }
     }

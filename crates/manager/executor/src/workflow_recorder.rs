@@ -65,6 +65,17 @@ impl WorkflowRecorder {
         }
     }
 
+    pub(crate) fn describe(&self) -> String {
+        let ClaimedExecution {
+            id,
+            tenant,
+            deployment,
+            workflow,
+            ..
+        } = &self.claim;
+        format!("{workflow} of {tenant}/{deployment} (execution {id})")
+    }
+
     pub fn is_dry_run(&self) -> bool {
         self.claim.is_dry_run
     }

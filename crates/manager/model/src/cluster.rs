@@ -24,7 +24,7 @@ pub struct Version {
 }
 
 string_enum! {
-    Health { Ok = "OK", Degraded = "Degraded", Fail = "Fail", }
+    Health { Ok = "OK", Degraded = "Degraded", Fail = "Fail", Unknown = "Unknown", }
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -53,6 +53,9 @@ pub struct LocalService {
 pub struct ClusterService {
     pub status: Health,
     pub is_external: bool,
+    /// The causes that affect the service, including those of no single node.
+    #[serde(default)]
+    pub failures: Vec<String>,
     pub nodes: BTreeMap<String, ServiceNode>,
 }
 

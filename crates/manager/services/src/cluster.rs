@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_model::{
     Backup, Broker, BrokerFilters, ClusterLogLine, ClusterService, DatabaseNode, ErrorCode, Health, JsonObject, List,
-    LocalService, Manager, ManagerFilters, NodeChecks, RefreshDatabaseNodes, RollingRestart, ServiceNode, Status,
-    StatusOptions, Version,
+    LocalService, Manager, ManagerFilters, NodeChecks, RefreshDatabaseNodes, RollingRestart, Status, StatusOptions,
+    Version,
 };
+use conclave_status::ClusterStatus;
 use conclave_types::{Credential, Feature};
 use futures::future::BoxFuture;
 
+use crate::cloudify_status::cloudify_status;
 use crate::{Error, Result, Session};
 
 /// The Cloudify version that is reported to clients.
-const CLOUDIFY_VERSION: &str = "7.0.5";
+pub(crate) const CLOUDIFY_VERSION: &str = "7.0.5";
 
 /// A manager node as the API presents it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,6 +72,10 @@ pub struct BrokerView {
 pub trait ClusterView: Send + Sync {
     /// Returns all nodes with their health.
     async fn nodes(&self) -> Vec<NodeView>;
+    /// Returns the cluster's one assessment. It includes other systems' error texts only if `shows_errors` is set.
+    async fn status(&self, shows_errors: bool) -> ClusterStatus;
+    /// Returns whether this node can serve requests, as `/health/ready` does.
+    async fn is_ready(&self) -> bool;
     /// Returns all brokers.
     fn brokers(&self) -> Vec<BrokerView>;
     /// Returns the cluster's CA certificate in PEM format.
@@ -114,7 +120,7 @@ impl Session {
 
     /// Returns whether this node can serve requests.
     pub async fn status(&self, options: StatusOptions) -> Status<LocalService> {
-        let is_ready = self.store.is_ready().await;
+        let is_ready = self.cluster.is_ready().await;
         let service = |(name, is_active): (&str, bool)| {
             let status = if is_active { "Active" } else { "Inactive" }.into();
             (
@@ -135,45 +141,13 @@ impl Session {
         }
     }
 
-    /// Every node runs all three services, so their health is the health of the nodes.
     pub async fn cluster_status(&self, options: &StatusOptions) -> Status<ClusterService> {
-        let nodes = self.cluster.nodes().await;
-        let status = match nodes.iter().filter(|node| node.failures.is_empty()).count() {
-            all if all == nodes.len() => Health::Ok,
-            some if some > nodes.len() / 2 => Health::Degraded,
-            _ => Health::Fail,
-        };
-        let service_node = |node: NodeView| {
-            let view = ServiceNode {
-                status: if node.failures.is_empty() {
-                    Health::Ok
-                } else {
-                    Health::Fail
-                },
-                private_ip: node.address.clone(),
-                public_ip: node.address,
-                version: CLOUDIFY_VERSION.into(),
-                failures: node.failures,
-                services: JsonObject::new(),
-                metrics: Vec::new(),
-            };
-            (node.name, view)
-        };
-        let service = ClusterService {
-            status: status.clone(),
-            is_external: false,
-            nodes: nodes.into_iter().map(service_node).collect(),
-        };
-        let named_service = |name: &str| {
-            let mut service = service.clone();
-            service.is_external = name == "db" && self.cluster.external_database_host().is_some();
-            (name.to_owned(), service)
-        };
-        let names = ["manager", "db", "broker"].into_iter().filter(|_| !options.summary);
-        Status {
-            status,
-            services: names.map(named_service).collect(),
+        let status = self.cluster.status(self.principal.is_sys_admin()).await;
+        let mut view = cloudify_status(&status, self.cluster.external_database_host().is_some());
+        if options.summary {
+            view.services.clear();
         }
+        view
     }
 
     fn manager(&self, node: NodeView) -> Manager {

@@ -11,6 +11,7 @@ mod blueprint_upload;
 mod blueprints;
 mod cascade;
 mod cleanup;
+mod cloudify_status;
 mod cluster;
 mod cluster_v4;
 mod component_blueprints;
@@ -79,6 +80,7 @@ use conclave_net::{EgressFilter, HttpsClient, TrustedCas};
 use conclave_runtime::{Live, TempWorkDir, spawn_blocking_future};
 use conclave_store::request_transaction;
 
+pub use cloudify_status::cloudify_status;
 pub use cluster::{BrokerView, ClusterError, ClusterView, Invitation, NodeView, version};
 pub use error::{Error, Result};
 pub use evaluation::NODE_EVALUATION_FIELDS;

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use conclave_drill::{FaultOptions, Preview, ProcessFault, Runner, Step};
+use conclave_drill::{FaultOptions, Lease, Preview, ProcessFault, Runner, Step};
 use conclave_localcluster::{LocalCluster, default_dir};
 use conclave_runtime::ShutdownTrigger;
 use conclave_status::{DrillReport, Severity};
@@ -41,12 +41,17 @@ pub(crate) struct DrillCommand {
     /// The CA certificate of that URL [default: the cluster's CA and the system's CAs].
     #[arg(long, value_name = "FILE", requires = "via")]
     via_ca: Option<PathBuf>,
-    /// How long each kill, freeze, cut and loss lasts, such as 30, 30s or 5m [default: 4 s times `timeout_scale`].
+    /// How long each kill, freeze, cut and loss lasts, such as 30, 30s or 5m [default: 4 s times `timeout_scale`, or
+    /// until the failover is complete].
     #[arg(long, value_parser = parse_duration)]
     duration: Option<Duration>,
     /// The share of packets that a loss step drops [default: 10].
     #[arg(long, value_name = "PERCENT")]
     loss: Option<u8>,
+    /// Inject a fault after this many seconds even if custom workflows still run on its node. Those that are not
+    /// resumable then fail [default: wait for them].
+    #[arg(long, value_name = "SECONDS")]
+    workflow_timeout: Option<u64>,
     /// Skip the remaining steps after the first missed objective.
     #[arg(long)]
     stop_on_failure: bool,
@@ -117,7 +122,7 @@ fn describe_operator(name: Option<&str>) -> String {
 #[derive(clap::Args)]
 pub(crate) struct FaultCommand {
     manager: i32,
-    milliseconds: u64,
+    lease: Lease,
     config_file: PathBuf,
     #[arg(long, num_args = 0..)]
     kill: Option<Vec<i32>>,
@@ -129,7 +134,7 @@ impl From<FaultCommand> for ProcessFault {
             manager: command.manager,
             kill: command.kill,
             config_file: command.config_file,
-            duration: Duration::from_millis(command.milliseconds),
+            lease: command.lease,
         }
     }
 }
@@ -140,6 +145,7 @@ impl DrillCommand {
         objectives.max_pause_seconds = self.max_pause.unwrap_or(objectives.max_pause_seconds);
         objectives.max_healing_seconds = self.max_healing.unwrap_or(objectives.max_healing_seconds);
         runner.runs_workflows = self.workflows;
+        runner.workflow_timeout = self.workflow_timeout.map(Duration::from_secs);
         runner.stops_on_failure = self.stop_on_failure;
         runner.restore_with = self.restore.then(|| config_file.to_owned());
         runner.via = self.via.clone();
@@ -254,6 +260,11 @@ fn format_preview(preview: &Preview) -> String {
     let mut lines = Vec::new();
     for (number, step) in (1..).zip(&preview.steps) {
         lines.push(format!("{number}. {:<22} {}", step.step, step.description));
+        for workflow in &step.waits_for {
+            lines.push(format!(
+                "   It would end the custom workflow {workflow}, so it waits for that first."
+            ));
+        }
     }
     let address = preview.via.as_deref().unwrap_or("every node's own address");
     lines.push(format!("Writes are measured through {address}."));
@@ -309,8 +320,12 @@ fn format_report(report: &DrillReport) -> String {
             .iter()
             .map(|url| format!("the pauses were measured through {url}")),
     );
-    if report.steps.iter().any(|step| step.failed > Some(0)) {
-        lines.push("failed writes include those sent to the affected node; a client can retry them".into());
+    for step in &report.steps {
+        lines.extend(
+            step.findings()
+                .iter()
+                .map(|finding| format!("{}: {finding}", step.step)),
+        );
     }
     lines.extend(format_workflows(report));
     lines.extend(

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use conclave_cluster_state::NodeRecord;
+use conclave_cluster_state::{NodeId, NodeRecord};
 use conclave_net::{ApiAccess, HttpsClient, ManagerClient, NodeIdentity};
 use conclave_runtime::FailureTimeout;
 use conclave_status::ClusterStatus;
@@ -13,7 +13,8 @@ use http_body_util::Full;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use crate::protocol::{DrillState, DrillToken, FaultRequest, RestProbe, authorizations};
+use crate::lease::Renewal;
+use crate::protocol::{DrillState, DrillToken, FaultRequest, TOKEN_PURPOSE};
 
 pub(crate) const REQUEST_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(15);
 /// Timeout for a probe write. It is longer than a normal failover, and shorter than a fault.
@@ -44,7 +45,7 @@ impl Client {
             "https://{}/v1/cluster/status",
             conclave_net::host_port(&node.address, node.ports.status)
         ));
-        self.send(node, request.body(Full::default())?, REQUEST_TIMEOUT.get())
+        self.send(&node.name, request.body(Full::default())?, REQUEST_TIMEOUT.get())
             .await
     }
 
@@ -57,8 +58,14 @@ impl Client {
             .await
     }
 
-    pub(crate) async fn end_network_fault(&self, node: &NodeRecord) -> Result<()> {
-        self.call(node, Method::DELETE, "faults", Vec::new(), REQUEST_TIMEOUT)
+    /// Reads the lease on the runner's node, whose internal port is at `address`.
+    pub(crate) async fn lease(&self, address: &str) -> Result<Option<Renewal>> {
+        let request = self.request(address, Method::GET, "lease").body(Full::default())?;
+        self.send(address, request, REQUEST_TIMEOUT.get()).await
+    }
+
+    pub(crate) async fn custom_workflows(&self, node: &NodeRecord) -> Result<Vec<String>> {
+        self.call(node, Method::GET, "custom-workflows", Vec::new(), REQUEST_TIMEOUT)
             .await
     }
 
@@ -100,9 +107,9 @@ impl Client {
         .await
     }
 
-    /// Has a node send the probe from its own machine.
-    pub(crate) async fn relay_probe(&self, node: &NodeRecord, probe: &RestProbe) -> Result<()> {
-        self.call(node, Method::POST, "relay", serde_json::to_vec(probe)?, REQUEST_TIMEOUT)
+    /// Has a node probe the virtual IP. Returns the holder, or `None` if the node is that itself.
+    pub(crate) async fn probe_virtual_ip(&self, node: &NodeRecord) -> Result<Option<NodeId>> {
+        self.call(node, Method::GET, "virtual-ip", Vec::new(), PROBE_TIMEOUT)
             .await
     }
 
@@ -124,29 +131,28 @@ impl Client {
         body: Vec<u8>,
         timeout: FailureTimeout,
     ) -> Result<T> {
-        let request = Request::builder()
+        let address = conclave_net::host_port(&node.address, node.ports.internal);
+        let request = self.request(&address, method, path).body(Full::from(body))?;
+        self.send(&node.name, request, timeout.get()).await
+    }
+
+    fn request(&self, address: &str, method: Method, path: &str) -> http::request::Builder {
+        Request::builder()
             .method(method)
-            .uri(format!(
-                "https://{}/drill/{path}",
-                conclave_net::host_port(&node.address, node.ports.internal)
-            ))
+            .uri(format!("https://{address}/drill/{path}"))
             .header(
                 header::AUTHORIZATION,
-                authorizations(&self.identity)
-                    .first()
-                    .context("this node has no member keys")?,
+                self.identity.member_keys.authorization(TOKEN_PURPOSE),
             )
-            .header(header::CONTENT_TYPE, "application/json");
-        self.send(node, request.body(Full::from(body))?, timeout.get()).await
+            .header(header::CONTENT_TYPE, "application/json")
     }
 
     async fn send<T: DeserializeOwned>(
         &self,
-        node: &NodeRecord,
+        name: &str,
         request: Request<Full<Bytes>>,
         timeout: Duration,
     ) -> Result<T> {
-        let name = &node.name;
         let response = self
             .https
             .send(request, timeout)

@@ -5,13 +5,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use conclave_cluster_state::NodeId;
 use conclave_config::NodeConfig;
-use conclave_status::{LatencySample, Objective, Phase, StepReport, UserWrites};
+use conclave_status::{FailedWrites, LatencySample, Objective, Phase, StepReport, UserWrites};
 
 /// Interval between the writes of each client.
 pub(crate) const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// A shorter time between two writes does not count towards the total pause.
 const MIN_PAUSE_SECONDS: f64 = 1.0;
+/// A shorter time between two writes through any node explains no failure.
+const MIN_FAILOVER_SECONDS: f64 = 0.25;
 /// Number of latency samples above which their interval grows, to keep a report small.
 const MAX_LATENCY_SAMPLES: f64 = 400.0;
 const MIN_LATENCY_INTERVAL: f64 = 0.2;
@@ -38,10 +41,19 @@ impl Objectives {
             let values: Vec<_> = steps.iter().map(value).collect();
             objective(name, limit, &values, f64::max)
         };
+        let total = |name: &str, count: fn(&StepReport) -> Option<usize>| {
+            let values: Vec<_> = steps.iter().map(|step| Some(count(step)? as f64)).collect();
+            objective(name, 0.0, &values, |sum, value| sum + value)
+        };
         vec![
             worst("pause_seconds", self.max_pause_seconds, |step| step.pause_seconds),
             worst("lost_writes", 0.0, |step| step.lost.map(|lost| lost as f64)),
             worst("healing_seconds", self.max_healing_seconds, |step| step.healing_seconds),
+            total("faults_without_effect", |step| Some(usize::from(!step.took_effect?))),
+            total("faults_without_service", |step| {
+                step.pause_seconds.map(|_| usize::from(step.was_served == Some(false)))
+            }),
+            total("unexpected_failures", |step| Some(step.failures?.unexpected)),
         ]
     }
 }
@@ -81,6 +93,29 @@ impl StepWrites {
         acknowledged.map(|write| write.number).collect()
     }
 
+    /// Sorts the failed writes by their reason.
+    pub(crate) fn explain_failures(&self, disturbance: &Disturbance) -> FailedWrites {
+        let mut commits: Vec<f64> = acknowledged(&self.nodes).map(|write| write.finished).collect();
+        commits.extend([0.0, f64::INFINITY]);
+        commits.sort_by(f64::total_cmp);
+        let is_pause = |pair: &&[f64]| pair[1] - pair[0] >= MIN_FAILOVER_SECONDS;
+        let pauses: Vec<&[f64]> = commits.windows(2).filter(is_pause).collect();
+        let mut failures = FailedWrites::default();
+        for write in self.all().filter(|write| !write.is_acknowledged) {
+            let overlaps = |from: f64, until: f64| write.finished >= from && write.sent <= until;
+            let is_disturbed = overlaps(disturbance.start, disturbance.healthy_at);
+            let is_early = overlaps(disturbance.start, disturbance.start + disturbance.max_pause);
+            if is_disturbed && write.node.is_some() && write.node == disturbance.node {
+                failures.at_faulty_node += 1;
+            } else if is_early || (is_disturbed && pauses.iter().any(|pause| overlaps(pause[0], pause[1]))) {
+                failures.during_failover += 1;
+            } else {
+                failures.unexpected += 1;
+            }
+        }
+        failures
+    }
+
     /// Adds the counts, and the pauses between `start` and `end`, to a report.
     pub(crate) fn summarize(&self, start: f64, end: f64, report: &mut StepReport) {
         let longest = longest_pause(self.measured(), start, end);
@@ -98,9 +133,28 @@ impl StepWrites {
     }
 }
 
+/// The time in which a fault can make writes fail.
+pub(crate) struct Disturbance {
+    /// The node that has the fault. A switchover has none.
+    pub(crate) node: Option<NodeId>,
+    pub(crate) start: f64,
+    pub(crate) healthy_at: f64,
+    /// The time after the start in which the cluster and a load balancer may still send requests to the node.
+    pub(crate) max_pause: f64,
+}
+
+/// The latest times at which an acknowledged write of the users was sent, and at which one finished.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct LastWrite {
+    pub(crate) sent: f64,
+    pub(crate) finished: f64,
+}
+
 /// One probe write.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Write {
+    /// The node to which it was sent. It is absent for the users' address of several nodes.
+    pub(crate) node: Option<NodeId>,
     pub(crate) number: i64,
     pub(crate) sent: f64,
     pub(crate) finished: f64,
@@ -204,6 +258,7 @@ mod tests {
     /// Returns writes around a failover that stops them from 1.1 s to 2.5 s.
     fn writes() -> Vec<Write> {
         let write = |(sent, finished, is_acknowledged)| Write {
+            node: None,
             number: 0,
             sent,
             finished,
@@ -226,6 +281,39 @@ mod tests {
         assert_eq!(report.total_pause_seconds, Some(3.0));
         assert_eq!(report.node_pause_seconds, Some(1.4));
         assert_eq!((report.acknowledged, report.failed), (Some(4), Some(2)));
+    }
+
+    #[test]
+    fn failures_are_explained_by_the_fault_or_count_as_unexpected() {
+        let write = |node: u64, sent: f64, is_acknowledged| Write {
+            node: Some(NodeId(node)),
+            number: 0,
+            sent,
+            finished: sent + 0.01,
+            is_acknowledged,
+        };
+        // Node 2 commits ten times a second, except for a second election from 20 s to 21 s.
+        let commit_times = (0..400).filter(|tick| !(200..210).contains(tick));
+        let mut nodes: Vec<Write> = commit_times
+            .map(|tick| write(2, f64::from(tick) / 10.0, true))
+            .collect();
+        let failed = [(1, 2.0), (1, 29.0), (3, 2.0), (3, 20.5), (3, 0.5), (3, 10.0), (1, 31.0)];
+        nodes.extend(failed.map(|(node, sent)| write(node, sent, false)));
+        let disturbance = Disturbance {
+            node: Some(NodeId(1)),
+            start: 1.0,
+            healthy_at: 30.0,
+            max_pause: 5.0,
+        };
+        let expected = FailedWrites {
+            at_faulty_node: 2,
+            during_failover: 2,
+            unexpected: 3,
+        };
+        assert_eq!(
+            StepWrites { nodes, users: None }.explain_failures(&disturbance),
+            expected
+        );
     }
 
     #[test]
@@ -285,6 +373,6 @@ mod tests {
             .iter()
             .map(|objective| (objective.measured, objective.passed))
             .collect();
-        assert_eq!(results, [(Some(3.4), false), (Some(1.0), false), (None, false)]);
+        assert_eq!(results[..3], [(Some(3.4), false), (Some(1.0), false), (None, false)]);
     }
 }

@@ -10,7 +10,7 @@ use conclave_status::{ClusterStatus, NodeStatus};
 use serde::{Deserialize, Serialize};
 
 /// The default duration of a fault. It is longer than a failover.
-const DEFAULT_DURATION: FailureTimeout = FailureTimeout::from_secs(4);
+pub(crate) const DEFAULT_DURATION: FailureTimeout = FailureTimeout::from_secs(4);
 const MIN_DURATION: Duration = Duration::from_secs(1);
 const MAX_DURATION: Duration = Duration::from_secs(1800);
 const DEFAULT_LOSS_PERCENT: u8 = 10;
@@ -32,6 +32,13 @@ pub(crate) enum Fault {
     /// Its cluster traffic is dropped, while clients can still reach it.
     #[serde(alias = "partition")]
     Cut,
+}
+
+impl Fault {
+    /// Returns whether the fault lasts for a time, in which the node may lose its custom workflows.
+    pub(crate) fn is_lasting(self) -> bool {
+        !matches!(self, Self::Switchover | Self::KillDatabase)
+    }
 }
 
 /// The options of all faults of a drill.
@@ -63,8 +70,9 @@ impl FaultOptions {
 
     /// Returns how long a fault lasts, or `None` if it is a single event.
     pub(crate) fn duration_of(self, fault: Fault) -> Option<Duration> {
-        let is_event = matches!(fault, Fault::Switchover | Fault::KillDatabase);
-        (!is_event).then(|| self.duration.unwrap_or(DEFAULT_DURATION.get()))
+        fault
+            .is_lasting()
+            .then(|| self.duration.unwrap_or(DEFAULT_DURATION.get()))
     }
 
     /// Returns the time that a fault gets to take effect before the drill waits for the recovery.

@@ -1,7 +1,9 @@
-//! The helper process that freezes or kills a manager and then restores it. It runs in its own session, so it depends
-//! on neither the manager nor the drill's runner.
+//! The helper process that freezes or kills a manager, and restores it when the fault's lease ends. It runs in its own
+//! session, so it depends on neither the manager nor the drill's runner.
 
 use std::fs::File;
+use std::io::PipeReader;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -9,18 +11,20 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use conclave_net::NodeIdentity;
 use conclave_runtime::Tasks;
 use conclave_runtime::process::{Process, Signal, detached_command};
-use nix::sys::signal::{SigEvent, SigevNotify};
-use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
-use nix::time::ClockId;
+use nix::libc;
 use tokio::signal::unix::{SignalKind, signal};
+
+use crate::client::Client;
+use crate::lease::Lease;
 
 /// Delay before the fault, in which the manager responds to the request for it.
 pub(crate) const RESPONSE_DELAY: Duration = Duration::from_millis(200);
 
-/// How long after the end of a freeze the kernel resumes a manager whose helper has died.
-const RESUME_MARGIN: Duration = Duration::from_secs(2);
+/// The `fcntl` command that selects the signal for the events of a file. The `libc` crate lacks it for glibc.
+const F_SETSIG: libc::c_int = 10;
 
 /// The file in the data directory that the helper locks while a killed manager must stay down.
 const KILL_LOCK_FILE: &str = "drill.lock";
@@ -33,7 +37,7 @@ pub struct ProcessFault {
     /// The servers that are killed with the manager, or `None` to freeze the manager instead.
     pub kill: Option<Vec<i32>>,
     pub config_file: PathBuf,
-    pub duration: Duration,
+    pub lease: Lease,
 }
 
 impl ProcessFault {
@@ -44,13 +48,17 @@ impl ProcessFault {
             .args([
                 "drill-fault",
                 &self.manager.to_string(),
-                &self.duration.as_millis().to_string(),
+                &serde_json::to_string(&self.lease)?,
             ])
             .arg(&self.config_file);
+        let mut helper_output = None;
         if let Some(servers) = &self.kill {
             command.arg("--kill").args(servers.iter().map(ToString::to_string));
         } else {
-            resume_this_process_after(RESPONSE_DELAY + self.duration + RESUME_MARGIN)?;
+            let (reader, writer) = std::io::pipe()?;
+            resume_this_process_on_close(&reader).context("failed to prepare the end of the freeze")?;
+            command.stdout(writer);
+            helper_output = Some(reader);
         }
         let mut helper = command
             .stdin(Stdio::null())
@@ -58,6 +66,7 @@ impl ProcessFault {
             .context("failed to start the drill's helper")?;
         let shutdown = tasks.shutdown();
         tasks.spawn("drill fault", async move {
+            let _open_until_the_helper_exits = helper_output;
             if let Some(Ok(status)) = shutdown.run_until(helper.wait()).await
                 && !status.success()
             {
@@ -68,26 +77,20 @@ impl ProcessFault {
     }
 }
 
-/// Has the kernel send SIGCONT to this process after `delay`. The timer also runs while the process is stopped.
-fn resume_this_process_after(delay: Duration) -> Result<()> {
-    let arm = move || {
-        let event = SigEvent::new(SigevNotify::SigevSignal {
-            signal: Signal::SIGCONT,
-            si_value: 0,
-        });
-        let mut timer = Timer::new(ClockId::CLOCK_MONOTONIC, event)?;
-        timer.set(Expiration::OneShot(delay.into()), TimerSetTimeFlags::empty())?;
-        nix::Result::Ok(timer)
-    };
-    // A timer cannot move between threads, and dropping it cancels it.
-    let (report, armed) = std::sync::mpsc::channel();
-    std::thread::Builder::new().name("drill timer".into()).spawn(move || {
-        let timer = arm();
-        if report.send(timer.as_ref().map(drop).map_err(|error| *error)).is_ok() {
-            std::thread::sleep(delay + RESUME_MARGIN);
-        }
-    })?;
-    armed.recv()?.context("failed to set the timer that ends the freeze")
+/// Has the kernel send SIGCONT to this process when the pipe's writer is closed, so that a freeze ends with its helper.
+#[expect(unsafe_code, reason = "no safe wrapper has F_SETOWN and F_SETSIG")]
+fn resume_this_process_on_close(reader: &PipeReader) -> nix::Result<()> {
+    let settings = [
+        (libc::F_SETOWN, std::process::id().cast_signed()),
+        (F_SETSIG, libc::SIGCONT),
+        (libc::F_SETFL, libc::O_ASYNC),
+    ];
+    for (command, argument) in settings {
+        // SAFETY: The descriptor is open, and each of these commands takes an integer.
+        let result = unsafe { libc::fcntl(reader.as_raw_fd(), command, argument) };
+        nix::errno::Errno::result(result)?;
+    }
+    Ok(())
 }
 
 /// Injects the fault and undoes it. After a kill, this process becomes the new manager, unless systemd restarts it.
@@ -95,6 +98,9 @@ fn resume_this_process_after(delay: Duration) -> Result<()> {
 /// # Errors
 /// Fails if the manager is not running or cannot be restarted.
 pub async fn run_process_fault(fault: &ProcessFault) -> Result<()> {
+    let config = conclave_config::load(&fault.config_file)?;
+    conclave_runtime::set_timeout_scale(config.timeout_scale);
+    let client = Client::new(NodeIdentity::load(&conclave_consensus::identity_dir(&config.data_dir))?)?;
     let manager = Process::running(fault.manager).context("the manager is not running")?;
     let servers: Vec<Process> = fault
         .kill
@@ -109,7 +115,7 @@ pub async fn run_process_fault(fault: &ProcessFault) -> Result<()> {
     let kill_lock = fault
         .kill
         .as_ref()
-        .map(|_| lock_restart(&fault.config_file))
+        .map(|_| lock_restart(&config.data_dir))
         .transpose()?;
     tokio::time::sleep(RESPONSE_DELAY).await;
     manager.signal(if fault.kill.is_some() {
@@ -120,7 +126,7 @@ pub async fn run_process_fault(fault: &ProcessFault) -> Result<()> {
     servers.iter().for_each(|server| server.signal(Signal::SIGKILL));
     // A request to stop this helper ends the fault early, instead of making it permanent.
     tokio::select! {
-        () = tokio::time::sleep(fault.duration) => {}
+        () = fault.lease.wait_for_end(&config.data_dir, &client) => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
@@ -141,8 +147,8 @@ pub async fn run_process_fault(fault: &ProcessFault) -> Result<()> {
     Err(error).context("failed to restart the manager")
 }
 
-fn lock_restart(config_file: &Path) -> Result<File> {
-    let path = conclave_config::load(config_file)?.data_dir.join(KILL_LOCK_FILE);
+fn lock_restart(data_dir: &Path) -> Result<File> {
+    let path = data_dir.join(KILL_LOCK_FILE);
     let file = File::options().append(true).create(true).mode(0o600).open(&path);
     let file = file.with_context(|| format!("failed to open {}", path.display()))?;
     file.try_lock()?;

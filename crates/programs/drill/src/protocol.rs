@@ -1,22 +1,18 @@
 //! The messages between a drill's runner and the managers, on `ports.internal`.
 
 use conclave_cluster_state::ClusterState;
-use conclave_net::NodeIdentity;
 use conclave_runtime::clock;
 use conclave_status::DrillLock;
-use conclave_types::Credential;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::lease::Lease;
 use crate::plan::{Fault, FaultOptions};
 
-/// Returns the valid values of the `Authorization` header, newest first. They are derived from the member keys, so
-/// only an account that can read a current member's identity can run a drill.
-pub(crate) fn authorizations(identity: &NodeIdentity) -> Vec<String> {
-    let passwords = identity.member_keys.passwords("drill").into_iter();
-    passwords.map(|password| format!("Bearer {password}")).collect()
-}
+/// The purpose for which the token of these requests is derived from the member keys. Only an account that can read a
+/// current member's identity can therefore run a drill.
+pub(crate) const TOKEN_PURPOSE: &str = "drill";
 
 /// Returns whether the current drill was running at this recent time.
 pub fn is_drill_running(state: &ClusterState, at: Timestamp) -> bool {
@@ -32,6 +28,11 @@ pub(crate) struct FaultRequest {
     pub(crate) options: FaultOptions,
     /// Only checks that the node supports the fault.
     pub(crate) is_dry_run: bool,
+    /// It is absent for a single event, and in the requests of release 0.5.
+    pub(crate) lease: Option<Lease>,
+    /// Whether the operator has accepted that the fault ends the node's custom workflows.
+    #[serde(default)]
+    pub(crate) may_end_workflows: bool,
 }
 
 /// An API token of the initial administrator, with which a drill sends its REST requests.
@@ -39,17 +40,6 @@ pub(crate) struct FaultRequest {
 pub(crate) struct DrillToken {
     pub(crate) id: String,
     pub(crate) value: String,
-}
-
-/// A probe write through the REST API.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct RestProbe {
-    /// The URL of a node or of the users' address, without a path.
-    pub(crate) url: String,
-    pub(crate) token: Credential,
-    pub(crate) run: Uuid,
-    pub(crate) number: i64,
-    pub(crate) reuses_connection: bool,
 }
 
 /// The progress of a change of the primary.
@@ -73,6 +63,12 @@ pub(crate) struct DrillState {
     pub(crate) cluster_version: u32,
     /// The slot for the next report, if it was requested. Release 0.4 has no such slots.
     pub(crate) next_slot: Option<u64>,
+    /// Whether the node ends a fault with its lease. Releases up to 0.5 do not.
+    #[serde(default)]
+    pub(crate) has_leases: bool,
+    /// The number of packets that the node's latest network fault has dropped.
+    #[serde(default)]
+    pub(crate) dropped_packets: u64,
 }
 
 impl DrillState {

@@ -29,7 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 struct InjectedFault {
     node: String,
     start: Timestamp,
-    /// The planned end, and later the end of the recovery.
+    /// The time until which the lock may get no renewal, and later the end of the recovery.
     end: Timestamp,
     is_step_running: bool,
 }
@@ -77,7 +77,7 @@ impl<'a> Recorder<'a> {
         nodes
     }
 
-    /// Records that `node` is about to be disturbed for `duration`.
+    /// Records that `node` is about to be disturbed, and that the lock may get no renewal for `duration`.
     pub(crate) async fn begin_fault(&self, node: &str, duration: Duration) -> Result<()> {
         let start = clock::now();
         self.fault.send_replace(Some(InjectedFault {
@@ -89,12 +89,11 @@ impl<'a> Recorder<'a> {
         self.write_lock(LOCK_TTL.get()).await
     }
 
-    /// Closes the fault's window: now if the fault `has_ended`, and otherwise at its planned end.
-    pub(crate) fn end_step(&self, has_ended: bool) {
-        let now = clock::now();
+    /// Closes the fault's window.
+    pub(crate) fn end_step(&self) {
         self.fault.send_modify(|fault| {
             if let Some(fault) = fault.as_mut().filter(|fault| fault.is_step_running) {
-                fault.end = if has_ended { now } else { fault.end.max(now) };
+                fault.end = clock::now();
                 fault.is_step_running = false;
             }
         });

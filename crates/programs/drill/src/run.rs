@@ -5,27 +5,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_cluster_state::NodeRecord;
-use conclave_runtime::{Retry, ShutdownTrigger};
-use conclave_status::{ClusterStatus, DrillOutcome, DrillReport, Severity, StepReport};
+use conclave_runtime::{FailureTimeout, Retry, ShutdownTrigger};
+use conclave_status::{ClusterStatus, DrillOutcome, DrillReport, StepReport};
 
-use crate::measure::{self, Milestones, Write};
-use crate::plan::{Fault, Step};
+use crate::fault::{PlannedFault, active_node};
+use crate::measure::{self, Disturbance, Write};
+use crate::plan::{DEFAULT_DURATION, Fault, Step};
 use crate::probes::Probes;
-use crate::process_fault::RESPONSE_DELAY;
-use crate::protocol::{ChangeStage, FaultRequest};
 use crate::recorder::Recorder;
 use crate::restore::restore_latest;
 use crate::runner::{Progress, Runner};
 use crate::workflows::Workload;
 
-/// Time for which writes continue before a fault and after the recovery.
-const MARGIN: Duration = Duration::from_millis(500);
-/// Time for a fault that was just requested to begin, before the drill tries to cancel it.
-const CANCEL_DELAY: Duration = Duration::from_secs(1);
-const WITNESS_INTERVAL: Duration = Duration::from_millis(20);
-const HEALTH_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a drill waits for the cluster to recover, beyond the objective.
-const RECOVERY_GRACE_PERIOD: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the cleanup after an early stop waits for a node that can accept writes.
+const CLEANUP_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(20);
 
 pub(crate) struct Run<'a> {
     pub(crate) runner: &'a Runner,
@@ -43,21 +37,12 @@ pub(crate) struct Run<'a> {
     pub(crate) report: DrillReport,
 }
 
-/// The course of one fault. Its times are in seconds since the start of the drill.
-struct FaultObservation {
-    start: f64,
-    end: f64,
-    milestones: Milestones,
-    healthy_at: f64,
-    status_after: Result<ClusterStatus>,
-}
-
 fn primary_name(status: &ClusterStatus) -> Option<String> {
     status.primary().map(|node| node.name.clone())
 }
 
 impl Run<'_> {
-    fn now(&self) -> f64 {
+    pub(crate) fn now(&self) -> f64 {
         self.started.elapsed().as_secs_f64()
     }
 
@@ -79,7 +64,9 @@ impl Run<'_> {
         {
             errors.push(format!("{error:#}"));
         }
-        if let Err(error) = self.probes.remove(&self.recorder.preferred_nodes()).await {
+        let nodes = self.recorder.preferred_nodes();
+        let retry = Retry::with_interval(POLL_INTERVAL).give_up_after(CLEANUP_TIMEOUT.get());
+        if let Err(error) = retry.run(|| self.probes.remove(&nodes), |_| true).await {
             errors.push(format!("{error:#}"));
         }
         self.conclude(&errors);
@@ -152,6 +139,9 @@ impl Run<'_> {
                 self.probes.use_address(address).await?;
             }
         }
+        if self.probes.lacks_observers() && self.nodes.len() > 1 {
+            (self.progress)("fewer than three nodes reach the virtual IP; measuring it from this machine instead");
+        }
         self.report.via = self.probes.user_address.as_ref().map(|address| address.url.clone());
         self.report.uses_rest = self.probes.uses_rest || self.report.via.is_some();
         if runner.runs_workflows {
@@ -182,7 +172,7 @@ impl Run<'_> {
     /// Runs one step, and returns whether it met the objectives. The stored report names the fault before it begins.
     async fn run_step(&mut self, step: &Step) -> Result<bool> {
         let runner = self.runner;
-        let (target, before) = runner.unless_interrupted(runner.resolve(step)).await??;
+        let (target, before, may_end_workflows) = runner.unless_interrupted(self.wait_for_workflows(step)).await??;
         (self.progress)(&format!("{step} ({})", target.name));
         if let Some(workload) = &mut self.workload {
             runner.unless_interrupted(workload.occupy(&target.name)).await??;
@@ -199,17 +189,25 @@ impl Run<'_> {
         let index = self.report.steps.len();
         self.report.steps.push(report.clone());
         self.store_report().await?;
-        let active = primary_name(&before).or(before.leader.map(|leader| leader.name));
-        let replaced = active.filter(|_| step.fault == Fault::Switchover);
-        let disturbed = replaced.as_deref().unwrap_or(&target.name);
+        let replaced = active_node(&before).filter(|_| step.fault == Fault::Switchover);
+        // The other nodes renew the lock during a fault, but a single node cannot.
+        let unrenewed = match self.nodes {
+            [_] => runner.faults.wait_for(step.fault),
+            _ => DEFAULT_DURATION.get(),
+        };
         self.recorder
-            .begin_fault(disturbed, runner.faults.wait_for(step.fault))
+            .begin_fault(replaced.unwrap_or(&target.name), unrenewed)
             .await?;
 
-        let measuring = Box::pin(self.measure_fault(step.fault, &target, &mut report));
+        let planned = PlannedFault {
+            fault: step.fault,
+            target: &target,
+            before: &before,
+            may_end_workflows,
+        };
+        let measuring = Box::pin(self.measure_fault(&planned, &mut report));
         let result = runner.unless_interrupted(measuring).await.flatten();
-        let has_ended = report.pause_seconds.is_some() || self.cancel_fault(step.fault, &target).await;
-        self.recorder.end_step(has_ended);
+        self.recorder.end_step();
         let objectives = runner.judge(std::slice::from_ref(&report));
         let has_passed = result.is_ok() && objectives.iter().all(|objective| objective.passed);
         report.passed = has_passed;
@@ -217,35 +215,38 @@ impl Run<'_> {
         result.map(|()| has_passed)
     }
 
-    /// Ends a network fault early. Returns whether the node is known to have no fault any more.
-    async fn cancel_fault(&self, fault: Fault, target: &NodeRecord) -> bool {
-        let client = &self.runner.client;
-        tokio::time::sleep(CANCEL_DELAY).await;
-        let has_ended = match fault {
-            Fault::Cut | Fault::Loss => client.end_network_fault(target).await.is_ok(),
-            Fault::Kill | Fault::Freeze => {
-                let response = tokio::time::timeout(CANCEL_DELAY, client.state(target)).await;
-                matches!(response, Ok(Ok(_)))
+    /// Waits until the step's node runs no custom workflow, or for the operator's timeout. Returns that node, the
+    /// status, and whether the timeout has passed.
+    async fn wait_for_workflows(&self, step: &Step) -> Result<(NodeRecord, ClusterStatus, bool)> {
+        let runner = self.runner;
+        let started = Instant::now();
+        let mut announced = Vec::new();
+        loop {
+            let (target, status) = runner.resolve(step).await?;
+            let workflows = runner.endangered_workflows(step, &target).await?;
+            let has_timed_out = runner
+                .workflow_timeout
+                .is_some_and(|timeout| started.elapsed() >= timeout);
+            if workflows.is_empty() || has_timed_out {
+                return Ok((target, status, has_timed_out));
             }
-            Fault::Switchover | Fault::KillDatabase => false,
-        };
-        if !has_ended && let Some(duration) = self.runner.faults.duration_of(fault) {
-            let seconds = duration.as_secs_f64();
-            (self.progress)(&format!(
-                "the fault on {} ends automatically within {seconds} s",
-                target.name
-            ));
+            if workflows != announced {
+                let list = workflows.join(", ");
+                (self.progress)(&format!("waiting for the custom workflows on {}: {list}", target.name));
+                announced = workflows;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        has_ended
     }
 
     /// Injects a fault, and adds each value to `report` once it has been measured.
-    async fn measure_fault(&mut self, fault: Fault, target: &NodeRecord, report: &mut StepReport) -> Result<()> {
+    async fn measure_fault(&mut self, planned: &PlannedFault<'_>, report: &mut StepReport) -> Result<()> {
+        let target = planned.target;
         let start = self.now();
         let trigger = ShutdownTrigger::new();
         let finished = trigger.signal();
         let faulting = async {
-            let observation = self.observe_fault(fault, target).await;
+            let observation = self.observe_fault(planned).await;
             trigger.fire();
             (observation, self.now())
         };
@@ -253,12 +254,22 @@ impl Run<'_> {
             let workload = self.workload.as_ref()?;
             Some((workload, workload.repeat_until(&finished).await))
         };
-        let writing = self.probes.write_until(self.started, self.own.id, target.id, &finished);
+        let writing = self.probes.write_until(self.started, target.id, &finished);
         let (writes, (observation, end), workflows) = tokio::join!(writing, faulting, workflows);
         let observation = observation?;
         writes.summarize(start, end, report);
         self.writes.extend(writes.measured());
         report.start_seconds = measure::round(observation.start);
+        let fault_seconds = measure::round(observation.end - observation.start);
+        report.fault_seconds = report.fault_seconds.map(|_| fault_seconds);
+        report.took_effect = observation.took_effect;
+        report.was_served = observation.was_served;
+        report.failures = Some(writes.explain_failures(&Disturbance {
+            node: (planned.fault != Fault::Switchover).then_some(target.id),
+            start: observation.requested_at,
+            healthy_at: observation.healthy_at,
+            max_pause: self.runner.objectives.max_pause_seconds,
+        }));
         let recovery = observation
             .status_after
             .is_ok()
@@ -272,96 +283,5 @@ impl Run<'_> {
             report.operations = Some(workload.count(&results?, &target.name, fault_start));
         }
         Ok(())
-    }
-
-    async fn observe_fault(&self, fault: Fault, target: &NodeRecord) -> Result<FaultObservation> {
-        let client = &self.runner.client;
-        tokio::time::sleep(MARGIN).await;
-        let witness = self.nodes.iter().find(|node| node.id != target.id).unwrap_or(target);
-        let timeline = client.state(witness).await?.timeline;
-        let request = FaultRequest {
-            run: self.recorder.run,
-            fault,
-            options: self.runner.faults,
-            is_dry_run: false,
-        };
-        client.inject(target, &request).await?;
-        if matches!(fault, Fault::Kill | Fault::Freeze) {
-            tokio::time::sleep(RESPONSE_DELAY).await;
-        }
-        let start = self.now();
-        let mut milestones = Milestones::default();
-        let (end, status_after) = tokio::select! {
-            recovery = self.wait_for_recovery(fault, target) => recovery,
-            never = self.watch_change(witness, timeline, &mut milestones) => match never {},
-        };
-        let healthy_at = self.now();
-        tokio::time::sleep(MARGIN).await;
-        if status_after.is_ok() {
-            self.probes.wait_for_user_address().await;
-        }
-        Ok(FaultObservation {
-            start,
-            end,
-            milestones,
-            healthy_at,
-            status_after,
-        })
-    }
-
-    /// Records when the primary changes from the one on `timeline`. It never returns.
-    async fn watch_change(
-        &self,
-        witness: &NodeRecord,
-        timeline: u32,
-        milestones: &mut Milestones,
-    ) -> std::convert::Infallible {
-        while milestones.promoted.is_none() {
-            // A witness that does not respond has nothing to report yet.
-            if let Ok(state) = self.runner.client.state(witness).await {
-                let now = Some(self.now());
-                milestones.promoted = now.filter(|_| state.timeline != timeline);
-                milestones.chosen = milestones
-                    .chosen
-                    .or(milestones.promoted)
-                    .or(now.filter(|_| state.change == Some(ChangeStage::Promoting)));
-                milestones.detected = milestones
-                    .detected
-                    .or(milestones.chosen)
-                    .or(now.filter(|_| state.change.is_some()));
-            }
-            tokio::time::sleep(WITNESS_INTERVAL).await;
-        }
-        std::future::pending().await
-    }
-
-    /// Waits for the fault to end and for the cluster to recover. Returns the time at which the fault ended, and the
-    /// final status.
-    async fn wait_for_recovery(&self, fault: Fault, target: &NodeRecord) -> (f64, Result<ClusterStatus>) {
-        if fault != Fault::Switchover {
-            tokio::time::sleep(self.runner.faults.wait_for(fault)).await;
-        } else if let Err(error) = self.runner.admin.make_active(target).await {
-            return (self.now(), Err(error.into()));
-        }
-        let fault_end = self.now();
-        let timeout = self.runner.objectives.max_healing_seconds + RECOVERY_GRACE_PERIOD.as_secs_f64();
-        let retry = Retry::with_interval(HEALTH_INTERVAL);
-        let status = retry
-            .run(|| self.healthy_status(), |_| self.now() < fault_end + timeout)
-            .await;
-        (fault_end, status.context("the cluster did not recover"))
-    }
-
-    /// Returns the status if no node reports an error.
-    async fn healthy_status(&self) -> Result<ClusterStatus> {
-        let mut last = None;
-        for node in self.nodes {
-            let status = self.runner.client.status(node).await?;
-            if let Some(cause) = status.causes_from(Severity::Error).next() {
-                bail!("{}: {}", cause.what, cause.why);
-            }
-            last = Some(status);
-        }
-        last.context("the cluster has no nodes")
     }
 }

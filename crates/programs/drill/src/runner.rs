@@ -1,7 +1,7 @@
 //! Plans a drill, checks that the cluster can take it, and starts it.
 
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_cluster_state::NodeRecord;
@@ -33,12 +33,15 @@ pub struct Runner {
     pub(crate) admin: AdminClient,
     pub(crate) client: Client,
     node_name: String,
+    pub(crate) data_dir: PathBuf,
     pub objectives: Objectives,
     pub faults: FaultOptions,
     /// The least severity of a cause that prevents a drill. A trial cluster may ignore warnings.
     pub refuses_from: Severity,
     /// Whether workflows run during each fault.
     pub runs_workflows: bool,
+    /// The longest wait for the custom workflows on a step's node. The fault then ends them.
+    pub workflow_timeout: Option<Duration>,
     /// Whether a missed objective cancels the remaining steps.
     pub stops_on_failure: bool,
     /// The node's configuration file, if the drill ends with a trial restore.
@@ -68,6 +71,8 @@ pub struct PreviewStep {
     /// The node that the step would affect now. An earlier step can move its role to another node.
     pub node: String,
     pub description: String,
+    /// The custom workflows that the step would end now. The drill waits for them.
+    pub waits_for: Vec<String>,
 }
 
 impl Runner {
@@ -78,6 +83,8 @@ impl Runner {
             admin: AdminClient::new(identity.clone(), &config.node.address, config.ports.peer)?,
             client: Client::new(identity)?,
             node_name: config.node.name.clone(),
+            data_dir: config.data_dir.clone(),
+            workflow_timeout: None,
             objectives: Objectives::from_config(config),
             refuses_from: Severity::Warning,
             runs_workflows: false,
@@ -149,6 +156,7 @@ impl Runner {
             steps.push(PreviewStep {
                 step: step.to_string(),
                 description: self.faults.describe(step.fault, &step.describe_target(&target.name)),
+                waits_for: self.endangered_workflows(step, &target).await?,
                 node: target.name,
             });
         }
@@ -156,6 +164,7 @@ impl Runner {
             steps.push(PreviewStep {
                 step: "restore".into(),
                 node: self.node_name.clone(),
+                waits_for: Vec::new(),
                 description: format!(
                     "The latest backup is restored into a temporary directory on {}.",
                     self.node_name
@@ -170,10 +179,7 @@ impl Runner {
         self.faults.validate()?;
         let (inspection, own) = self.inspect().await?;
         let status = self.client.status(&own).await?;
-        if let Some(cause) = status
-            .causes_from(self.refuses_from)
-            .find(|cause| !cause.code.belongs_to_tenant())
-        {
+        if let Some(cause) = status.causes_from(self.refuses_from).next() {
             bail!(
                 "refusing to drill a cluster that is not healthy: {}: {}. {}",
                 cause.what,
@@ -192,10 +198,9 @@ impl Runner {
             "--restore: this cluster has no backup target"
         );
         if let Some(node) = self.outdated_node(&inspection.nodes).await? {
-            let has_loss = plan.iter().any(Step::is_packet_loss);
             ensure!(
-                !has_loss && self.via.is_none() && self.faults.duration.is_none(),
-                "{node} runs a release without --via, --duration and packet loss; upgrade it first"
+                self.via.is_none(),
+                "--via: {node} runs an earlier release; upgrade it first"
             );
         }
         for step in plan {
@@ -209,10 +214,10 @@ impl Runner {
         Ok(self.client.state(&own).await?.is_locked())
     }
 
-    /// Returns the name of a node that runs release 0.4, which has no REST probes and ignores the options of a fault.
+    /// Returns the name of a node that runs a release up to 0.5, whose faults have no lease.
     pub(crate) async fn outdated_node(&self, nodes: &[NodeRecord]) -> Result<Option<String>> {
         for node in nodes {
-            if self.client.state(node).await?.cluster_version == 0 {
+            if !self.client.state(node).await?.has_leases {
                 return Ok(Some(node.name.clone()));
             }
         }
@@ -238,11 +243,19 @@ impl Runner {
     async fn check_step(&self, step: &Step) -> Result<()> {
         let (inspection, _) = self.inspect().await?;
         self.resolve(step).await?;
+        if let Some(node) = self.outdated_node(&inspection.nodes).await? {
+            ensure!(
+                !step.fault.is_lasting(),
+                "cannot run {step}: {node} runs an earlier release, which cannot end a fault early; upgrade it first"
+            );
+        }
         let request = FaultRequest {
             run: Uuid::nil(),
             fault: step.fault,
             options: self.faults,
             is_dry_run: true,
+            lease: None,
+            may_end_workflows: false,
         };
         for node in &inspection.nodes {
             self.client
@@ -251,6 +264,14 @@ impl Runner {
                 .with_context(|| format!("cannot run {step}"))?;
         }
         Ok(())
+    }
+
+    /// Describes the custom workflows that the step would end on `target`.
+    pub(crate) async fn endangered_workflows(&self, step: &Step, target: &NodeRecord) -> Result<Vec<String>> {
+        match step.fault.is_lasting() {
+            true => self.client.custom_workflows(target).await,
+            false => Ok(Vec::new()),
+        }
     }
 
     /// Returns the step's target and the current status.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context, Result, bail, ensure};
 use axum::Router;
@@ -11,23 +12,27 @@ use axum::response::{IntoResponse, Json, Response};
 use axum::routing::{delete, get, post, put};
 use conclave_auth::ApiToken;
 use conclave_cluster_state::database::ChangeKind;
+use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::Consensus;
+use conclave_executor::Executor;
 use conclave_messaging::Broker;
-use conclave_net::{HttpsClient, NodeIdentity};
+use conclave_net::NodeIdentity;
 use conclave_postgres::Database;
 use conclave_runtime::process::{Process, Signal};
 use conclave_runtime::{Tasks, clock};
-use conclave_status::{DrillLock, DrillReport, Severity};
+use conclave_status::{DrillLock, DrillReport, RunningDrill, Severity};
 use conclave_status_api::StatusCollector;
 use conclave_store::{NewToken, Store, StoreError, WritableCluster, retry_on_unavailable};
+use conclave_virtual_ip::{ProbeError, VirtualIp};
 use http::{StatusCode, header};
 use uuid::Uuid;
 
-use crate::client::PROBE_TIMEOUT;
+use crate::client::Client;
+use crate::lease::{LEASE_TTL, Lease, Renewal};
 use crate::partition::Partition;
 use crate::plan::Fault;
 use crate::process_fault::ProcessFault;
-use crate::protocol::{ChangeStage, DrillState, DrillToken, FaultRequest, RestProbe, authorizations};
+use crate::protocol::{ChangeStage, DrillState, DrillToken, FaultRequest, TOKEN_PURPOSE};
 
 /// Lifetime of a drill's API token. Only a drill that is killed does not revoke its token earlier.
 const TOKEN_TTL: jiff::SignedDuration = jiff::SignedDuration::from_hours(12);
@@ -44,11 +49,16 @@ pub struct DrillTarget {
     /// The node's PostgreSQL, unless the database is external.
     pub database: Option<Database>,
     pub broker: Broker,
+    pub executor: Executor,
+    pub virtual_ip: VirtualIp,
+    pub data_dir: PathBuf,
     /// The manager's executable.
     pub program: PathBuf,
     /// The manager's configuration file, unless the node runs inside another process.
     pub config_file: Option<PathBuf>,
     pub tasks: Tasks,
+    /// The number of packets that the latest network fault has dropped.
+    pub dropped_packets: Arc<AtomicU64>,
 }
 
 impl DrillTarget {
@@ -57,10 +67,12 @@ impl DrillTarget {
         let target = Arc::new(self);
         Router::new()
             .route("/drill/state", get(state))
-            .route("/drill/faults", post(inject).delete(end_network_fault))
+            .route("/drill/faults", post(inject))
+            .route("/drill/lease", get(lease))
+            .route("/drill/custom-workflows", get(custom_workflows))
             .route("/drill/token", post(create_token))
             .route("/drill/token/{id}", delete(revoke_token))
-            .route("/drill/relay", post(relay_probe))
+            .route("/drill/virtual-ip", get(probe_virtual_ip))
             .route("/drill/probes", delete(delete_probes))
             .route("/drill/probes/{run}", get(list_probes))
             .route("/drill/probes/{run}/{number}", put(add_probe))
@@ -82,6 +94,11 @@ impl DrillTarget {
         if let Some(cause) = self.status.status().await.causes_from(Severity::Error).next() {
             bail!("the cluster is not healthy: {}: {}", cause.what, cause.why);
         }
+        let ends_workflows = request.fault.is_lasting() && !self.executor.custom_workflows().is_empty();
+        ensure!(
+            request.may_end_workflows || !ends_workflows,
+            "a custom workflow has started on this node, and the fault would end it"
+        );
         tracing::warn!(fault = ?request.fault, "a drill is injecting a fault into this node");
         let postmaster = self
             .database
@@ -89,12 +106,16 @@ impl DrillTarget {
             .and_then(|database| Process::running(database.status().process?));
         let config_file = self.config_file.clone().unwrap_or_default();
         let manager = std::process::id().cast_signed();
-        let duration = request.options.wait_for(request.fault);
+        let lease = request.lease.clone().unwrap_or(Lease {
+            id: None,
+            runner: None,
+            max_duration: request.options.wait_for(request.fault),
+        });
         let process_fault = |kill| ProcessFault {
             manager,
             kill,
             config_file,
-            duration,
+            lease: lease.clone(),
         };
         match request.fault {
             // The runner performs the switchover.
@@ -110,10 +131,36 @@ impl DrillTarget {
             }
             Fault::Cut | Fault::Loss => {
                 let loss_percent = (request.fault == Fault::Loss).then(|| request.options.loss_percent());
-                let partition = Partition::of_node(&state, self.consensus.me()).await?;
-                partition.start(duration, loss_percent, &self.tasks).await?;
+                self.start_partition(&state, loss_percent, lease.clone()).await?;
             }
         }
+        Ok(())
+    }
+
+    async fn start_partition(&self, state: &ClusterState, loss_percent: Option<u8>, lease: Lease) -> Result<()> {
+        let partition = Partition::of_node(state, self.consensus.me(), loss_percent).await?;
+        let client = Client::new(self.identity.clone())?;
+        let data_dir = self.data_dir.clone();
+        let dropped_packets = Arc::clone(&self.dropped_packets);
+        let shutdown = self.tasks.shutdown();
+        let drill = Arc::new(RunningDrill {
+            id: DrillLock::read(state).and_then(|lock| lock.drill),
+            node: Some(self.identity.name.clone()),
+        });
+        self.status.show_own_fault(&drill);
+        dropped_packets.store(0, Ordering::Relaxed);
+        partition.renew().await?;
+        self.tasks.spawn("drill partition", async move {
+            let end = async {
+                shutdown.run_until(lease.wait_for_end(&data_dir, &client)).await;
+            };
+            if let Err(error) = partition.keep_until(end, &dropped_packets).await {
+                tracing::warn!("failed to delete a drill's nftables rules, which expire instead: {error:#}");
+            }
+            // The node needs a moment to rejoin, and to receive the drill's current lock.
+            shutdown.sleep(LEASE_TTL.get()).await;
+            drop(drill);
+        });
         Ok(())
     }
 
@@ -144,15 +191,9 @@ fn can_be_signalled(process_id: u32, has_config_file: bool) -> bool {
 }
 
 async fn authorize(State(target): State<Arc<DrillTarget>>, request: Request, next: Next) -> Response {
-    // The comparison of BLAKE3 hashes takes constant time.
-    let given = request
-        .headers()
-        .get(header::AUTHORIZATION)
-        .map(|value| blake3::hash(value.as_bytes()));
-    if !authorizations(&target.identity)
-        .iter()
-        .any(|valid| given == Some(blake3::hash(valid.as_bytes())))
-    {
+    let keys = &target.identity.member_keys;
+    let given = request.headers().get(header::AUTHORIZATION);
+    if !given.is_some_and(|value| keys.accepts_authorization(TOKEN_PURPOSE, value.as_bytes())) {
         return (
             StatusCode::UNAUTHORIZED,
             "a drill needs the identity of a current member",
@@ -183,6 +224,8 @@ async fn state(
     let next_slot = query.with_slot.then(|| DrillReport::next_slot(&state, now)).transpose();
     Ok(Json(DrillState {
         next_slot: next_slot.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?,
+        has_leases: true,
+        dropped_packets: target.dropped_packets.load(Ordering::Relaxed),
         cluster_version: state.cluster_version(),
         last_passed: latest.map(|(_, has_passed)| has_passed),
         lock: DrillLock::read(&state),
@@ -198,9 +241,13 @@ async fn state(
     }))
 }
 
-async fn end_network_fault() -> Result<Json<()>, Failure> {
-    let ended = Partition::end().await.map(Json);
-    ended.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")))
+async fn lease(State(target): State<Arc<DrillTarget>>) -> Result<Json<Option<Renewal>>, Failure> {
+    let renewal = Renewal::read(&target.data_dir).map(Json);
+    renewal.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+}
+
+async fn custom_workflows(State(target): State<Arc<DrillTarget>>) -> Json<Vec<String>> {
+    Json(target.executor.custom_workflows())
 }
 
 async fn inject(
@@ -266,19 +313,12 @@ async fn add_probe(
         .map_err(unavailable)
 }
 
-/// Sends a probe for the runner. The client accepts only a server with a certificate of this cluster.
-async fn relay_probe(
-    State(target): State<Arc<DrillTarget>>,
-    Json(probe): Json<RestProbe>,
-) -> Result<Json<()>, Failure> {
-    let sending = async {
-        let https = HttpsClient::trusting(&target.identity.ca_bundle)?;
-        probe.send(&https, PROBE_TIMEOUT).await
-    };
-    sending
-        .await
-        .map(Json)
-        .map_err(|error| (StatusCode::BAD_GATEWAY, format!("{error:#}")))
+async fn probe_virtual_ip(State(target): State<Arc<DrillTarget>>) -> Result<Json<Option<NodeId>>, Failure> {
+    match target.virtual_ip.probe_holder().await {
+        Ok(holder) => Ok(Json(Some(holder))),
+        Err(ProbeError::LocalAddress) => Ok(Json(None)),
+        Err(error) => Err((StatusCode::BAD_GATEWAY, error.to_string())),
+    }
 }
 
 async fn list_probes(State(target): State<Arc<DrillTarget>>, Path(run): Path<Uuid>) -> Result<Json<Vec<i64>>, Failure> {

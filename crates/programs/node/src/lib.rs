@@ -49,6 +49,8 @@ pub mod settings;
 mod signals;
 mod standalone;
 mod startup;
+#[cfg(test)]
+mod status_views;
 mod step_down;
 mod store_probe;
 mod stuck_executions;

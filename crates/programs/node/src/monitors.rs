@@ -1,5 +1,6 @@
 //! The probes that measure whether this node works, and what follows from them for its readiness.
 
+use conclave_consensus::Consensus;
 use tokio::sync::watch;
 
 use crate::api_probe::ApiProbe;
@@ -13,6 +14,8 @@ pub(crate) struct Monitors {
     pub(crate) api: ApiProbe,
     pub(crate) disk: DiskProbe,
     pub(crate) is_file_port_blocked: watch::Receiver<bool>,
+    pub(crate) schema: watch::Receiver<bool>,
+    pub(crate) consensus: Consensus,
 }
 
 impl Monitors {
@@ -20,7 +23,8 @@ impl Monitors {
     pub(crate) fn is_ready(&self) -> bool {
         let does_disk_work = self.disk.hung_for().is_none() && !self.disk.is_full();
         let can_store_files = does_disk_work && !*self.is_file_port_blocked.borrow();
-        self.store.is_ready() && self.api.failing_for().is_none() && can_store_files
+        let has_database = *self.schema.borrow() && self.store.is_ready();
+        has_database && self.api.failing_for().is_none() && can_store_files && !self.consensus.is_leader_unreachable()
     }
 
     /// Returns whether other nodes should take over this node's executions.

@@ -204,8 +204,11 @@ impl ProbeTask {
         let has_stuck = !self.results.borrow().details.stuck_executions.is_empty();
         if has_stuck || self.probes.is_multiple_of(PROBES_PER_EXECUTION_CHECK) {
             let stuck = self.stuck.update(&session.active_executions().await?, Instant::now());
-            self.results
-                .send_modify(|results| results.details.stuck_executions = stuck);
+            let pending = stuck.iter().filter(|execution| execution.is_pending);
+            self.results.send_modify(|results| {
+                results.details.stuck_executions = stuck.iter().map(|execution| execution.id).collect();
+                results.details.unstarted_executions = pending.map(|execution| execution.id).collect();
+            });
         }
         Ok(())
     }

@@ -26,8 +26,8 @@ impl StuckExecutions {
         Self { limit, known }
     }
 
-    /// Records the executions that are active now, and returns the oldest of those that are stuck.
-    pub(crate) fn update(&mut self, active: &[ActiveExecution], now: Instant) -> Vec<Uuid> {
+    /// Records the executions that are active now, and returns some that are stuck, the pending ones first.
+    pub(crate) fn update(&mut self, active: &[ActiveExecution], now: Instant) -> Vec<ActiveExecution> {
         let entry = |execution: &ActiveExecution| {
             let unchanged = self.known.get(&execution.id).filter(|(known, _)| known == execution);
             (execution.id, unchanged.copied().unwrap_or((*execution, now)))
@@ -42,7 +42,10 @@ impl StuckExecutions {
             !limit.is_zero() && now - *since >= limit
         };
         let stuck = self.known.values().filter(is_stuck);
-        stuck.map(|(execution, _)| execution.id).take(MAX_REPORTED).collect()
+        let mut stuck: Vec<ActiveExecution> = stuck.map(|(execution, _)| *execution).collect();
+        stuck.sort_by_key(|execution| !execution.is_pending);
+        stuck.truncate(MAX_REPORTED);
+        stuck
     }
 }
 
@@ -62,7 +65,7 @@ mod tests {
             };
             let active = [execution(1, true, 0), execution(2, false, progress)];
             let stuck = tracker.update(&active, start + Duration::from_secs(minutes * 60));
-            stuck.iter().map(Uuid::as_u128).collect::<Vec<_>>()
+            stuck.iter().map(|execution| execution.id.as_u128()).collect::<Vec<_>>()
         };
         assert!(stuck_at(0, 1).is_empty());
         assert_eq!(stuck_at(5, 1), [1]);

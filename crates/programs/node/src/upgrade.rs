@@ -112,9 +112,7 @@ impl UpgradeDriver {
         // A node that has just gone back may not have stored that yet, so each one is asked.
         let status = self.status.status().await;
         // A release that does not work must keep its way back.
-        let are_all_healthy = status.nodes.iter().all(|node| {
-            node.status != Health::Unavailable && node.causes.iter().all(|cause| cause.code.belongs_to_tenant())
-        });
+        let are_all_healthy = status.nodes.iter().all(|node| node.status == Health::Healthy);
         if status.nodes_without_version(version).is_empty() && (are_all_healthy || !can_roll_back) {
             tracing::info!(version, "all nodes are upgraded; finalizing the upgrade");
             let finalization = CLUSTER_VERSION.put(&version);

@@ -14,12 +14,14 @@ use conclave_postgres::PrimaryCheck;
 use conclave_runtime::{Live, Tasks};
 use conclave_services::{BrokerView, ClusterError, ClusterView, Invitation, NodeView};
 use conclave_status::rolling_restart::{self, RestartOptions};
-use conclave_status::{Component, NodeStatus};
+use conclave_status::{ClusterStatus, Health, NodeStatus, Service};
 use conclave_status_api::{ClusterEventFeed, StatusCollector, start_restart, stored_restart};
 use conclave_types::Feature;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
+
+use crate::monitors::Monitors;
 
 /// Lifetime of a join token. It is the same as for tokens created on the command line.
 const JOIN_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -32,6 +34,7 @@ pub(crate) struct RaftView {
     /// Client for admin commands, the same one that the command line uses.
     pub(crate) admin: Arc<AdminClient>,
     pub(crate) status: StatusCollector,
+    pub(crate) monitors: Monitors,
     pub(crate) events: ClusterEventFeed,
     pub(crate) backup_target: Live<Option<CheckedTarget>>,
     pub(crate) external_database_host: Option<String>,
@@ -72,29 +75,27 @@ fn to_cluster_error(error: ConsensusError) -> ClusterError {
     }
 }
 
-fn node_view(node: NodeStatus, is_leader: bool) -> NodeView {
-    let components = node.report.as_ref().map(|report| &report.parts);
-    let is_service = |name: &str| !["raft", "postgres"].contains(&name);
+fn node_view(status: &ClusterStatus, node: &NodeStatus) -> NodeView {
+    let can_serve = |service| {
+        let health = status.service_on(service, node).health;
+        health.is_some_and(|health| health != Health::Unavailable)
+    };
     let checks = NodeChecks {
-        raft: Component::is_healthy(components.and_then(|components| components.raft.as_ref())),
-        database: Component::is_healthy(components.and_then(|components| components.postgres.as_ref())),
-        services: components.is_some_and(|components| {
-            components.health().all(|(name, health)| {
-                health.healthy || !is_service(name) || health.code.is_some_and(|code| code.belongs_to_tenant())
-            })
-        }),
-        heartbeat: node.alive && components.is_some(),
+        raft: can_serve(Service::Consul),
+        database: can_serve(Service::Database),
+        services: can_serve(Service::Manager) && can_serve(Service::Broker),
+        heartbeat: node.alive && node.report.is_some(),
     };
     NodeView {
         id: node.id.0,
-        is_leader,
+        is_leader: status.leader.as_ref().is_some_and(|leader| leader.id == node.id),
         online: checks.heartbeat,
         checks,
-        name: node.name,
-        address: node.address,
+        name: node.name.clone(),
+        address: node.address.clone(),
         failures: node
             .causes
-            .into_iter()
+            .iter()
             .map(|cause| format!("{}: {}", cause.what, cause.why))
             .collect(),
     }
@@ -169,14 +170,18 @@ impl ClusterView for RaftView {
 
     async fn nodes(&self) -> Vec<NodeView> {
         let status = self.status.status().await;
-        let leader = status.leader.map(|leader| leader.id);
-        let nodes = status.nodes.into_iter();
-        nodes
-            .map(|node| {
-                let is_leader = leader == Some(node.id);
-                node_view(node, is_leader)
-            })
-            .collect()
+        status.nodes.iter().map(|node| node_view(&status, node)).collect()
+    }
+
+    async fn status(&self, shows_errors: bool) -> ClusterStatus {
+        match shows_errors {
+            true => self.status.detailed_status().await,
+            false => self.status.status().await,
+        }
+    }
+
+    async fn is_ready(&self) -> bool {
+        self.status.has_recent_leader() && self.monitors.is_ready()
     }
 
     fn brokers(&self) -> Vec<BrokerView> {

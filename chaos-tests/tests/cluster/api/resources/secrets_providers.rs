@@ -214,7 +214,7 @@ async fn operations_and_schedules_outlast_a_sealed_vault() {
     vault.is_sealed.store(true, Ordering::Relaxed);
     api.assert_rejected("GET /secrets/password", Value::Null, &["503", "sealed"])
         .await;
-    test.wait_for_cause(1, "secrets_provider_unavailable").await;
+    test.wait_for_failing_providers(1, 1).await;
     let execution = api.start("app", "install", json!({})).await;
     let has_failed_once = async || api.log(&execution).await.contains("sealed").then_some(());
     wait_for("the first attempt", TIMEOUT, has_failed_once).await;
@@ -235,6 +235,5 @@ async fn operations_and_schedules_outlast_a_sealed_vault() {
     api.succeed(&execution["id"]).await;
     let has_started = async || api.list("/executions?workflow_id=execute_operation").await.pop();
     wait_for("the scheduled execution", TIMEOUT, has_started).await;
-    let has_recovered = |status: &Value| !status["causes"].to_string().contains("secrets_provider_unavailable");
-    test.wait_for_status(1, "the end of the outage", has_recovered).await;
+    test.wait_for_failing_providers(1, 0).await;
 }

@@ -271,7 +271,9 @@ pub(super) async fn check_manager_metrics(testbed: &Testbed) {
     let start = (now - 900).to_string();
     let end = (now + 900).to_string();
     for (query, may_be_empty) in dashboard_queries("managers", "expr") {
-        let query = query.replace("$__rate_interval", "80s");
+        let selectors = query.matches("conclave_").count() + query.matches("process_").count();
+        assert_eq!(query.matches("job=\"$job\"").count(), selectors, "{query}");
+        let query = query.replace("$__rate_interval", "80s").replace("$job", "conclave");
         let form = [
             ("query", query.as_str()),
             ("start", &start),

@@ -111,5 +111,21 @@ fn agents_work_through_the_virtual_ip() {
         let agent = &host["runtime_properties"]["cloudify_agent"];
         assert_eq!(agent["rest_host"], json!(["192.0.2.10"]));
         testbed.run("virtual_ip", "validate_agents").await;
+
+        let empty = testbed.test.dir().join("empty.yaml");
+        std::fs::write(&empty, "{}").unwrap();
+        let prune = format!("apply --prune {}", empty.display());
+        let change = |command: &str| {
+            let arguments: Vec<&str> = ["cluster", "settings"].into_iter().chain(command.split(' ')).collect();
+            testbed.test.conclave(1, &arguments)
+        };
+        for command in ["set virtual_ip.address 192.0.2.20", "unset virtual_ip", &prune] {
+            let error = change(command).unwrap_err();
+            assert!(
+                error.contains("deployment virtual_ip") && error.contains("--strand-agents"),
+                "{error}"
+            );
+        }
+        change("unset virtual_ip --strand-agents").unwrap();
     });
 }

@@ -45,7 +45,7 @@ async fn every_component_and_periodic_task_reports_a_success() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn maintenance_stuck_executions_and_an_expiring_certificate_are_causes() {
+async fn maintenance_and_an_expiring_certificate_are_causes_but_a_stuck_script_is_not() {
     let mut config = database_only();
     config.insert("workflows".into(), json!({"stuck_after": 2}));
     let test = TestCluster::one_with(config).await;
@@ -60,8 +60,16 @@ async fn maintenance_stuck_executions_and_an_expiring_certificate_are_causes() {
         .await
         .start(&client, "sleep 600")
         .await;
-    let cause = test.wait_for_cause(1, "executions_stuck").await;
-    assert!(cause["why"].as_str().unwrap().contains(&execution), "{cause}");
+    let is_stuck = |status: &Value| {
+        status["nodes"][0]["report"]["parts"]["store"]
+            .to_string()
+            .contains(&execution)
+    };
+    let status = test.wait_for_status(1, "the stuck execution", is_stuck).await;
+    assert_eq!(
+        status["status"], "healthy",
+        "a tenant's script must not degrade the cluster"
+    );
     api.send(&format!("POST /executions/{execution}"), json!({"action": "kill"}))
         .await;
     wait_for_healthy(&test, 1).await;

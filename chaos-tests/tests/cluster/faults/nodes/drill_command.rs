@@ -219,7 +219,9 @@ async fn scheduled_drill_switches_over_and_back() {
 
 fn kill_drill_during(fault: &str) {
     on_three_hosts(Value::Null, async |test, _| {
-        let mut runner = drill(test, &["--yes", &format!("{fault}:node2")]).spawn().unwrap();
+        let mut runner = drill(test, &["--yes", "--duration", "20m", &format!("{fault}:node2")])
+            .spawn()
+            .unwrap();
         let is_down = |status: &Value| status["nodes"][1]["status"] == "unavailable";
         test.wait_for_status(3, "the fault", is_down).await;
         runner.kill().unwrap();

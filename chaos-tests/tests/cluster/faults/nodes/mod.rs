@@ -3,6 +3,7 @@
 pub(crate) mod addresses;
 mod drill_command;
 mod drill_evidence;
+mod drill_objectives;
 mod drill_workflows;
 pub(crate) mod irreversible;
 mod lifecycle;

@@ -1,4 +1,4 @@
-//! A rolling restart waits for custom workflows, whose code cannot outlive its manager.
+//! A rolling restart and a drill wait for custom workflows, whose code cannot outlive its manager.
 
 use std::process::Child;
 use std::time::Duration;
@@ -147,4 +147,31 @@ async fn restart_continues_after_its_command_and_its_leader_are_killed() {
             .zip(&before)
             .all(|(after, before)| after != before)
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; regular tests cover drills and custom workflows"]
+async fn a_drill_names_a_custom_workflow_and_waits_for_it() {
+    let test = TestCluster::minimal(1).await;
+    let execution = start_workflow(&test).await;
+    let drill = |options: &[&str]| {
+        let mut command = test.cluster.command(1);
+        command.args(["drill", "kill:node1", "--max-pause", "60", "--dir"]);
+        command.arg(test.cluster.layout().dir()).args(options);
+        command
+    };
+    let preview = drill(&["--dry-run"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&preview.stdout).contains("custom of default_tenant/custom"));
+
+    let log = test.dir().join("drill.log");
+    let mut runner = drill(&[]).stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap();
+    let is_waiting = || async {
+        std::fs::read_to_string(&log)
+            .unwrap()
+            .find("waiting for the custom workflows")
+    };
+    wait_for("the drill to wait", TIMEOUT, is_waiting).await;
+    std::fs::write(test.dir().join("go"), "").unwrap();
+    assert!(runner.wait().unwrap().success());
+    test.api(1).succeed(&execution).await;
 }

@@ -40,7 +40,7 @@ fn start_prometheus(test: &TestCluster) -> tokio::process::Child {
         .unwrap()
 }
 
-/// Returns the firing alerts, each as its name followed by its code.
+/// Returns the firing alerts, each as its name followed by its code or its node.
 fn firing() -> Vec<String> {
     let output = Command::new("curl")
         .args(["--silent", &format!("http://{ADDRESS}/api/v1/alerts")])
@@ -53,7 +53,7 @@ fn firing() -> Vec<String> {
         .flatten()
         .filter(|alert| alert["state"] == "firing");
     let describe = |labels: &Value| {
-        ["alertname", "code"]
+        ["alertname", "code", "node"]
             .iter()
             .filter_map(|label| labels[label].as_str())
             .collect::<Vec<_>>()
@@ -103,6 +103,13 @@ fn each_fault_fires_its_alert() {
 
             let standby = primary % 3 + 1;
             let other = (primary + 1) % 3 + 1;
+            let down = format!("ConclaveNodeDown node{standby}");
+            hosts.isolate(standby);
+            let is_only_down = |firing: &[String]| firing == [down.as_str(), "ConclaveBackupTooOld"];
+            wait_for_alerts(test, "one alert for a node that is cut off", is_only_down).await;
+            hosts.heal();
+            test.wait_for_recovery(1).await;
+
             fill_disk(test, standby, 150 << 20);
             hosts.block(other, "input", "udp dport 8301");
             hosts.block(other, "output", "tcp dport 22000");
@@ -133,15 +140,7 @@ fn each_fault_fires_its_alert() {
             hosts.unblock(primary);
 
             test.cluster.kill(standby);
-            assert_fire(
-                test,
-                &[
-                    "ConclaveNodeDown",
-                    "ConclaveDegraded node_unreachable",
-                    "ConclaveAtRisk no_redundancy",
-                ],
-            )
-            .await;
+            assert_fire(test, &[&down]).await;
             test.cluster.kill(primary);
             assert_fire(
                 test,

@@ -27,6 +27,8 @@ const REVIEWED_FILES: &[&str] = &[
     "crates/base/net/src/name_cache.rs",
     // The AMQP library opens its own socket, which gets the name cache and the dialer's options.
     "crates/manager/messaging/src/connection.rs",
+    // The probe connects as a user's client does.
+    "cluster/virtual-ip/src/probe.rs",
     // These files connect to servers outside the cluster.
     "cluster/consul-api/src/prober/probe.rs",
     "cluster/postgres/src/external/connector.rs",

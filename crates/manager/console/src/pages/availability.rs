@@ -137,6 +137,7 @@ fn describe(outage: &Outage) -> String {
         OutageCause::NoQuorum => "No quorum".into(),
         OutageCause::NodesDown => "The managers were not running".into(),
         OutageCause::DatabaseUnavailable => "The database did not commit".into(),
+        OutageCause::VirtualIp => "The virtual IP did not respond".into(),
         OutageCause::Other => "Other causes".into(),
     }
 }

@@ -81,8 +81,6 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let (record, parts) = tokio::join!(availability::load(&visitor), loading);
     visitor.check_session()?;
     let record = record?;
-    // The status is read last, so that it includes an outage that began while the page was loading.
-    let status = statuses.status().await?;
     let DatabaseParts {
         permissions,
         switches,
@@ -92,6 +90,11 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         charts,
     } = parts.unwrap_or_default();
     let may = |permission| permissions.is_some_and(|permissions| permissions.allows(permission));
+    // The status is read last, so that it includes an outage that began while the page was loading.
+    let status = match may(Permission::ClusterConfigUpdate) {
+        true => statuses.detailed_status().await?,
+        false => statuses.status().await?,
+    };
     let maintenance = maintenance.filter(|maintenance| maintenance.status != MaintenanceStatus::Deactivated);
     let is_restarting = restart
         .as_ref()
@@ -111,7 +114,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
             @if may(Permission::ClusterNodeConfigUpdate) && is_up && status.nodes.len() > 1 {
                 (cluster_actions::drain_button(&node.name, is_drained))
             }
-            @if may(Permission::ClusterNodeRemove) && !is_active {
+            @if may(Permission::ClusterNodeRemove) && !is_active && status.drill.is_none() {
                 @if is_up && status.failure_tolerance == 0 {
                     button disabled title="The cluster needs this node to accept writes or to fail over" { "Remove" }
                 } @else { (cluster_actions::remove_node_button(&visitor, &node.name)) }
@@ -198,6 +201,7 @@ pub(crate) fn render_status(status: &ClusterStatus) -> Markup {
                 ": " (cause.what) ", " (truncate(&short_cause(&cause.why).replace('`', ""), 80))
             }
             "."
+            @if status.drill.is_some() { " A drill is running." }
         },
         tolerance,
     )

@@ -253,9 +253,11 @@ fn object(value: &Value) -> Map<String, Value> {
 }
 
 impl Executor {
-    /// Returns the number of custom workflows whose code would exit with this manager.
-    pub fn custom_workflow_count(&self) -> usize {
-        self.lock_recorders().len()
+    /// Describes the custom workflows whose code would exit with this manager.
+    pub fn custom_workflows(&self) -> Vec<String> {
+        let mut descriptions: Vec<String> = self.lock_recorders().values().map(WorkflowRecorder::describe).collect();
+        descriptions.sort();
+        descriptions
     }
 }
 

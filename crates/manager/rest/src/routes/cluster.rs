@@ -104,7 +104,7 @@ async fn status(state: &RestState, options: StatusOptions, request: Parts) -> Re
 }
 
 async fn ok(state: &RestState) -> Result<Rendered<&'static str>> {
-    let is_ready = state.store.is_ready().await;
+    let is_ready = state.cluster.is_ready().await;
     Ok(with_health(
         !is_ready,
         StatusCode::INTERNAL_SERVER_ERROR,

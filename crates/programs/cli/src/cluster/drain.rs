@@ -76,9 +76,17 @@ pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let verdict = match fetch_status(&config).await?.can_spare(id) {
-        true => "and can be stopped",
-        false => "but the cluster cannot spare it, so writes will stop while it is down",
+    let status = fetch_status(&config).await?;
+    let holder = status
+        .virtual_ip
+        .as_ref()
+        .and_then(|virtual_ip| virtual_ip.holder.as_deref());
+    let verdict = if !status.can_spare(id) {
+        "but the cluster cannot spare it, so writes will stop while it is down"
+    } else if holder == Some(name) {
+        "but no other node can take the virtual IP, so that stops working while it is down"
+    } else {
+        "and can be stopped"
     };
     let text = format!("{name} is drained {verdict}; afterwards, run `conclave cluster undrain {name}`");
     node.print_result(

@@ -335,6 +335,10 @@ pub(super) async fn set_names(node: &NodeArgs, names: &[String]) -> Result<()> {
     for name in names {
         name.parse::<conclave_net::HostName>()?;
     }
+    let old_names = crate::state_copy::fetch_state(node)
+        .await?
+        .setting(&EXTRA_CERTIFICATE_NAMES)?;
+    super::lockout::warn_about_removed_names(&old_names.unwrap_or_default(), names);
     let command = EXTRA_CERTIFICATE_NAMES.put(&names.to_vec());
     node.connect()?.1.propose(command).await?;
     let additional = if names.is_empty() {

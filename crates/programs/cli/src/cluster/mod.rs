@@ -6,6 +6,7 @@
 
 mod drain;
 mod lifecycle;
+mod lockout;
 mod recovery;
 mod replacement;
 mod restart;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use conclave_config::NodeConfig;
 use conclave_net::HttpsClient;
 use conclave_status::details::{BackupDetails, FilesDetails};
-use conclave_status::{ClusterStatus, Health, NodeReport, NodeStatus, UpgradeStatus, VirtualIpStatus};
+use conclave_status::{ClusterStatus, Health, NodeReport, NodeStatus, RunningDrill, UpgradeStatus, VirtualIpStatus};
 use http_body_util::Full;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -69,12 +69,15 @@ pub(crate) async fn fetch_status(config: &NodeConfig) -> Result<ClusterStatus> {
 }
 
 pub(crate) async fn fetch_from_status_api<T: DeserializeOwned>(config: &NodeConfig, path: &str) -> Result<T> {
-    let client = HttpsClient::trusting(&identity(config)?.ca_bundle)?;
+    let identity = identity(config)?;
+    let client = HttpsClient::trusting(&identity.ca_bundle)?;
     let url = format!(
         "https://{}{path}",
         conclave_net::host_port(&config.node.address, config.ports.status)
     );
-    let request = http::Request::get(&url).body(Full::new(Bytes::new()))?;
+    let authorization = identity.member_keys.authorization(conclave_status_api::TOKEN_PURPOSE);
+    let head = http::Request::get(&url).header(http::header::AUTHORIZATION, authorization);
+    let request = head.body(Full::new(Bytes::new()))?;
     let response = client
         .send(request, STATUS_TIMEOUT)
         .await
@@ -179,6 +182,7 @@ fn format_status(status: &ClusterStatus) -> String {
         status.leader.as_ref().map_or("unknown", |leader| &leader.name),
         status.answered_by
     )];
+    lines.extend(status.drill.as_ref().map(RunningDrill::describe));
     lines.push(format!(
         "{:<10} {:<16} {:<12} {:<10} {:<10} {:<14} {:<14} {:<10} {:<8} {}",
         "NODE", "ADDRESS", "STATUS", "RAFT", "POSTGRES", "FILES", "LAG", "FREE DISK", "VERSION", "CERTIFICATE UNTIL"

@@ -1,11 +1,13 @@
-//! Finds the agents that a command would cut off by retiring a CA or an address
+//! Finds the agents that a command or a setting would cut off by retiring a CA or an address
 //! (docs/applications/agents.md#changes-to-the-cluster).
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use conclave_agent_manager::{AgentRoster, authority_fingerprints};
+use conclave_cluster_state::ClusterState;
 use conclave_config::NodeConfig;
 use conclave_store::{AgentEndpoints, Store};
 
@@ -22,11 +24,11 @@ const REPAIR: &str = "`cfy agents install` reinstalls a stranded agent over SSH;
     Pause the host_failure policies of these deployments, or they may replace the stranded hosts";
 
 /// The option of the commands that retire a CA or an address.
-#[derive(clap::Args)]
+#[derive(clap::Args, Clone, Copy, Default)]
 pub(crate) struct AgentArgs {
     /// Do not wait for agents, and continue even if some will be cut off until they are reinstalled.
     #[arg(long)]
-    strand_agents: bool,
+    pub(super) strand_agents: bool,
 }
 
 enum Retirement {
@@ -169,6 +171,21 @@ pub(super) async fn before_removal(node: &NodeArgs, name: Option<&str>, options:
     }
     let retirement = Retirement::Addresses { retired, remaining };
     retirement.wait_for_agents(&config, options).await
+}
+
+/// Checks that no agent depends on a virtual IP that is about to be replaced or removed.
+pub(super) async fn before_virtual_ip_change(
+    config: &NodeConfig,
+    state: &ClusterState,
+    old: IpAddr,
+    options: &AgentArgs,
+) -> Result<()> {
+    let retired = BTreeSet::from([old.to_string()]);
+    let addresses: BTreeSet<String> = state.agent_networks().into_values().flatten().collect();
+    let remaining = &addresses - &retired;
+    Retirement::Addresses { retired, remaining }
+        .wait_for_agents(config, options)
+        .await
 }
 
 /// Names the agents that know only the former addresses of the nodes in the `NAME=ADDRESS` assignments.

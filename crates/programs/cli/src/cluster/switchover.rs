@@ -8,11 +8,12 @@ use serde_json::json;
 use super::NodeArgs;
 
 pub(super) async fn set_active(node: &NodeArgs, name: &str) -> Result<()> {
-    let (_, admin) = node.connect()?;
+    let (config, admin) = node.connect()?;
     let target = admin.inspect().await?.node(name)?.clone();
     let started = Instant::now();
     admin.make_active(&target).await?;
     let elapsed = started.elapsed();
+    super::virtual_ip::forget_failures(&config, &admin).await?;
     node.print_result(
         &json!({"active": name, "id": target.id, "milliseconds": elapsed.as_millis() as u64}),
         &format!("{name} is the active node ({} ms)", elapsed.as_millis()),

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use conclave_cluster_state::ClusterState;
 use conclave_config::NodeConfig;
+use conclave_consensus::AdminClient;
 use conclave_status::details::Eligibility;
+use conclave_status::{Cause, CauseCode, Reachability};
 use conclave_virtual_ip::VirtualIpError;
 
 use super::fetch_status;
@@ -17,6 +19,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Fails if `address` does not fit this node's network, or if a machine uses it.
 pub(super) fn check_unused(config: &NodeConfig, address: IpAddr) -> Result<()> {
+    if config.virtual_ip.never_hold {
+        return Ok(());
+    }
     match conclave_virtual_ip::check_unused(address, config.virtual_ip.interface.as_deref()) {
         Err(VirtualIpError::NotPermitted) => {
             eprintln!("this account cannot probe {address}; the managers will, so check `conclave status`");
@@ -51,6 +56,24 @@ fn check_not_member(address: IpAddr, name: &str, host: &str) -> Result<()> {
     Ok(())
 }
 
+/// Lets the cluster try the virtual IP on every node again, and expect only the ports that respond from now on.
+pub(super) async fn forget_failures(config: &NodeConfig, admin: &AdminClient) -> Result<()> {
+    if config.virtual_ip.address.is_none() {
+        return Ok(());
+    }
+    let status = fetch_status(config).await?;
+    let is_forgotten = |cause: &Cause| {
+        matches!(
+            cause.code,
+            CauseCode::VirtualIpAvoidsNode | CauseCode::VirtualIpImpaired | CauseCode::VirtualIpUnconfirmed
+        )
+    };
+    if status.causes.iter().any(is_forgotten) {
+        admin.propose(Reachability::SETTING.clear()).await?;
+    }
+    Ok(())
+}
+
 /// Waits until the virtual IP has left a node that is drained or leaving, unless no other node is ready to take it.
 pub(super) async fn wait_until_moved_from(config: &NodeConfig, name: &str) -> Result<()> {
     if config.virtual_ip.address.is_none() {
@@ -60,6 +83,11 @@ pub(super) async fn wait_until_moved_from(config: &NodeConfig, name: &str) -> Re
     loop {
         let status = fetch_status(config).await?;
         let others = status.reports().filter(|report| report.name != name);
+        let is_avoided = |other: &str| {
+            let mut causes = status.causes.iter();
+            causes.any(|cause| cause.code == CauseCode::VirtualIpAvoidsNode && cause.subject() == other)
+        };
+        let others = others.filter(|report| !is_avoided(&report.name));
         let others: Vec<_> = others.filter_map(|report| report.virtual_ip()).collect();
         let has_moved = others.iter().any(|other| other.held_in_epoch.is_some());
         if has_moved || others.iter().all(|other| other.eligibility != Eligibility::Ready) {

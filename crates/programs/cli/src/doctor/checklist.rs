@@ -1,7 +1,7 @@
 //! The checklist for production, with which `conclave doctor` ends. It does not affect the exit code.
 
 use conclave_config::NodeConfig;
-use conclave_status::{ClusterStatus, NodeReport};
+use conclave_status::{ClusterStatus, NodeReport, VirtualIpStatus};
 use serde::Serialize;
 
 /// The state of one item.
@@ -86,16 +86,32 @@ fn redundancy(status: &ClusterStatus) -> Finding {
 }
 
 fn one_address(config: &NodeConfig, status: &ClusterStatus) -> Finding {
-    let mut components = status.reports().filter_map(|report| report.parts.virtual_ip.as_ref());
-    let is_healthy = components.all(|component| component.health.healthy);
+    let problem = status.causes.iter().find(|cause| cause.what.ends_with("/virtual_ip"));
+    if let Some(cause) = problem {
+        return open(format!("{}: {}", cause.what, cause.why));
+    }
     match &status.virtual_ip {
-        Some(address) if address.holder.is_some() && is_healthy => done(address.describe()),
-        Some(_) => open("not every node can hold the virtual IP: see `conclave status`"),
+        Some(address) if address.holder.is_none() => open("no node holds the virtual IP: see `conclave status`"),
+        Some(address) if !address.reachable_ports.contains(&config.ports.rest) => {
+            review("no other node has reached the virtual IP yet: request it from a user's machine")
+        }
+        Some(address) => match other_address_of_name(address) {
+            Some(finding) => review(&finding),
+            None => done(format!("{}, and the other nodes reach it", address.describe())),
+        },
         None if config.trusted_proxies.is_empty() => {
             open("run `conclave cluster settings set virtual_ip.address ADDRESS`, or use a load balancer")
         }
         None => review("trusted_proxies names a load balancer: make sure that it is redundant"),
     }
+}
+
+/// Describes the virtual IP's name if this machine's DNS does not resolve it to the address. The users' DNS may differ.
+fn other_address_of_name(virtual_ip: &VirtualIpStatus) -> Option<String> {
+    let name = virtual_ip.name.as_ref()?;
+    let address = virtual_ip.address;
+    let is_correct = conclave_net::resolve_uncached(name).is_ok_and(|found| found.contains(&address));
+    (!is_correct).then(|| format!("{name} does not resolve to {address} on this machine: check the users' DNS"))
 }
 
 fn backups(config: &NodeConfig, status: &ClusterStatus) -> Finding {

@@ -63,9 +63,18 @@ impl Judge<'_> {
         // A warning must not hide a stall.
         let problems = [stall, finding.problem].into_iter().flatten();
         let (code, cause) = problems.max_by_key(|(code, _)| code.severity()).unzip();
-        let change = self.changes.entry(name).or_insert((code, self.now));
+        let change = self.changes.entry(name).or_insert((None, self.now));
         if change.0 != code || change.1 > self.now {
             *change = (code, self.now);
+            // The public status omits these texts.
+            if let Some(code) = code.filter(|code| !code.has_public_description()) {
+                tracing::info!(
+                    component = name,
+                    code = code.as_str(),
+                    cause,
+                    "a component reports a problem"
+                );
+            }
         }
         let health = ComponentHealth {
             healthy: code.is_none(),

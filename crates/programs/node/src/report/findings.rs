@@ -245,16 +245,13 @@ impl HealthReporter {
     pub(super) fn secrets(&self) -> Finding<SecretsDetails> {
         let details = SecretsDetails {
             key_without_backup: self.backups.lacks_keys(),
+            unavailable_providers: self.secrets.unavailable_providers(),
             ..self.secrets.rotation()
         };
         let is_leader = self.consensus.leadership().borrow().is_leader;
         let cause = (is_leader && details.unreadable > 0)
             .then(|| format!("no key of this cluster can decrypt {} values", details.unreadable));
-        // The status is public, so it does not name the providers or their tenants.
-        let outages = self.secrets.unavailable_providers();
-        let outage = (outages > 0).then(|| format!("{outages} of the secrets providers cannot be read; retrying"));
-        let outage = outage.map(with_code(CauseCode::SecretsProviderUnavailable));
-        let problem = cause.map(with_code(CauseCode::SecretsUnreadable)).or(outage);
+        let problem = cause.map(with_code(CauseCode::SecretsUnreadable));
         Finding::new(secrets::ROTATION_TASK, problem, details)
     }
 

@@ -106,7 +106,7 @@ impl HealthReporter {
             pid: std::process::id(),
             started_at: Some(self.started_at),
             clock: clock::now(),
-            ready: *self.schema.borrow() && self.monitors.is_ready() && !self.consensus.is_leader_unreachable(),
+            ready: self.monitors.is_ready(),
             parts: self.components(),
         }
     }

@@ -111,10 +111,22 @@ impl ClusterSettings {
         keys.into_iter().filter(is_changed).cloned().collect()
     }
 
-    /// Describes the changes since `before`. The history needs no login, so only numbers and flags appear in the text.
+    /// Describes the changes since `before` to the operator. It omits the values of secrets and files.
     pub fn describe_changes(&self, before: &Self) -> Vec<String> {
+        self.describe_values(before, |_, _| true)
+    }
+
+    /// Describes the changes for the history, which needs no login. It shows only numbers, flags, schedules and the
+    /// virtual IP.
+    fn describe_publicly(&self, before: &Self) -> Vec<String> {
+        self.describe_values(before, |key, value| {
+            value.is_number() || value.is_boolean() || key.ends_with(".schedule") || key.starts_with("virtual_ip.")
+        })
+    }
+
+    fn describe_values(&self, before: &Self, may_show: fn(&str, &Value) -> bool) -> Vec<String> {
         let describe = |key: String| {
-            let is_public = |value: &Value| (value.is_number() || value.is_boolean()) && !Self::is_hidden(&key, value);
+            let is_public = |value: &Value| may_show(&key, value) && !Self::is_hidden(&key, value);
             match (before.values.get(&key), self.values.get(&key)) {
                 (_, None) => format!("unset {key}"),
                 (Some(old), Some(new)) if is_public(old) && is_public(new) => format!("set {key} from {old} to {new}"),
@@ -136,7 +148,7 @@ impl ClusterSettings {
         changes.push(ConfigurationChange {
             revision,
             at: clock::now(),
-            text: format!("{actor} {}", self.describe_changes(before).join(", ")),
+            text: format!("{actor} {}", self.describe_publicly(before).join(", ")),
         });
         let (hidden, values) = self
             .values

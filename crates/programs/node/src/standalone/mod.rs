@@ -77,7 +77,7 @@ pub async fn serve_standalone_api(config: &NodeConfig, program: &Path, store: St
     };
     let application = Application::start(&inputs, cluster, WorkerStart::OnFirstOperation).await?;
     let ldap = Ldap::new(store.clone(), secrets.clone());
-    let single_node = Arc::new(SingleNode::new(config, &identity));
+    let single_node = Arc::new(SingleNode::new(config, &identity, store.clone()));
     let api = start_api(&inputs, &application, ldap, single_node)?;
 
     let internal = api.router.clone().merge(conclave_rest::worker_router(api.state));

@@ -4,6 +4,8 @@ use conclave_config::NodeConfig;
 use conclave_model::{Backup, ClusterLogLine, NodeChecks, RollingRestart};
 use conclave_net::NodeIdentity;
 use conclave_services::{BrokerView, ClusterError, ClusterView, Invitation, NodeView};
+use conclave_status::ClusterStatus;
+use conclave_store::Store;
 use conclave_types::Feature;
 
 pub(super) struct SingleNode {
@@ -11,11 +13,13 @@ pub(super) struct SingleNode {
     address: String,
     broker_port: u16,
     rest_port: u16,
+    store: Store,
 }
 
 impl SingleNode {
-    pub(super) fn new(config: &NodeConfig, identity: &NodeIdentity) -> Self {
+    pub(super) fn new(config: &NodeConfig, identity: &NodeIdentity, store: Store) -> Self {
         Self {
+            store,
             identity: identity.clone(),
             address: config.node.address.to_string(),
             broker_port: config.ports.broker,
@@ -49,6 +53,17 @@ impl ClusterView for SingleNode {
                 heartbeat: true,
             },
         }]
+    }
+
+    async fn status(&self, _: bool) -> ClusterStatus {
+        conclave_status::example::assessed(1, |status, _| {
+            status.nodes[0].name.clone_from(&self.identity.name);
+            status.nodes[0].address.clone_from(&self.address);
+        })
+    }
+
+    async fn is_ready(&self) -> bool {
+        self.store.is_ready().await
     }
 
     fn brokers(&self) -> Vec<BrokerView> {

@@ -81,6 +81,7 @@ fn cluster_view(startup: &Startup<'_>, components: &Components, health: &Health,
         consensus: control_plane.consensus.clone(),
         admin: Arc::clone(&health.admin),
         status: control_plane.status_api.collector(),
+        monitors: health.monitors.clone(),
         events: control_plane.status_api.events(),
         backup_target: components.storage.backup_target.clone(),
         external_database_host: startup
@@ -102,6 +103,7 @@ fn cluster_view(startup: &Startup<'_>, components: &Components, health: &Health,
 pub(super) fn start_drills(
     startup: &Startup<'_>,
     components: &Components,
+    health: &Health,
     config_file: Option<PathBuf>,
 ) -> Result<DrillTarget> {
     let services = &startup.tasks.services;
@@ -113,6 +115,10 @@ pub(super) fn start_drills(
         store: components.storage.store.clone(),
         database: control_plane.database.managed().cloned(),
         broker: components.storage.messaging.broker.clone(),
+        executor: components.application.executor.clone(),
+        virtual_ip: health.virtual_ip.clone(),
+        data_dir: startup.config.data_dir.clone(),
+        dropped_packets: Arc::default(),
         program: startup.program.to_owned(),
         config_file,
         tasks: services.clone(),

@@ -86,6 +86,7 @@ impl ControlPlane {
         let consul_options = ConsulApiOptions {
             removal_check: Some(crate::agent_removal::check(&consensus, &config.data_dir)),
             registry: registry.clone(),
+            status: status_api.collector(),
             identity: identity.clone(),
             session_ttl_min: startup.settings.live(|config| config.consul.session_ttl_min()),
         };

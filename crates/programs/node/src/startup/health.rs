@@ -24,7 +24,7 @@ use crate::{elections, file_probe, ldap_accounts, ldap_probe, preflight};
 
 /// The probes, and the components that this stage shares with the API.
 pub(super) struct Health {
-    monitors: Monitors,
+    pub(super) monitors: Monitors,
     pub(super) admin: Arc<AdminClient>,
     pub(super) ldap: Ldap,
     pub(super) virtual_ip: VirtualIp,
@@ -60,7 +60,7 @@ impl Health {
         let collector = control_plane.status_api.collector();
         start_restart_driver(RESTART_TASK, consensus.clone(), collector, Arc::clone(&admin), consul);
         Ok(Self {
-            virtual_ip: virtual_ip::create(components, monitors.clone()),
+            virtual_ip: virtual_ip::create(monitors.clone()),
             monitors,
             admin,
             ldap: Ldap::new(components.storage.store.clone(), components.storage.secrets.clone()),
@@ -152,5 +152,7 @@ fn start_monitors(startup: &Startup<'_>, components: &Components) -> Monitors {
         api: ApiProbe::start(storage.store.clone(), &storage.schema, services, consul),
         disk: control_plane.disk.clone(),
         is_file_port_blocked: file_probe::watch(storage.files.clone(), control_plane.consensus.clone(), services),
+        schema: storage.schema.clone(),
+        consensus: control_plane.consensus.clone(),
     }
 }

@@ -34,7 +34,9 @@ pub(super) fn serve_status(
     let origins = startup
         .settings
         .live(|config| config.status_api.allowed_origins.clone());
-    let status_router = control_plane.status_api.router_with_cors(origins);
+    let status_router = control_plane
+        .status_api
+        .port_router(origins, identity.member_keys.clone());
     let router = status_router.merge(control_plane.consul_api.router());
     let endpoint = https_endpoint(&startup.tasks.consul, startup.config.ports.status, &tls, &router);
     serve(&startup.tasks.consul, "status", listener, tls, router);

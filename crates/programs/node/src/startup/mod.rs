@@ -153,16 +153,16 @@ pub(crate) async fn start_node(
     let api = application::start_api(&startup, &components, &health, is_embedded)?;
     listeners::serve_loopback(&startup, &components.control_plane, &api);
     let routes = ApiRoutes::start(&startup, &components, api)?;
-    let drills = application::start_drills(&startup, &components, preflight.config_file)?;
+    let drills = application::start_drills(&startup, &components, &health, preflight.config_file)?;
     let ports = ApiPorts {
         rest: listeners.rest,
         internal: listeners.internal,
         tls: user_tls,
-        certificate,
+        certificate: certificate.clone(),
     };
     let mut endpoints = routes.serve(&startup, &health, drills, ports);
     endpoints.push(status_endpoint);
-    virtual_ip::start(&startup, &health.virtual_ip, endpoints);
+    virtual_ip::start(&startup, &health.virtual_ip, endpoints, certificate);
 
     log_bundles::start(config, components.storage.store.clone(), &task_groups.services);
     let restart = watch_restart_requests(&startup, &components.control_plane);

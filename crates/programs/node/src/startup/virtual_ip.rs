@@ -1,19 +1,15 @@
 //! Connects the virtual IP to this node's readiness and to its ports.
 
 use axum::Router;
-use conclave_net::{ConnectionServer, ServerTls};
-use conclave_runtime::Tasks;
-use conclave_virtual_ip::{Endpoint, Protocol, VirtualIp, VirtualIpOptions};
+use conclave_net::{ConnectionServer, PublicCertificate, ServerTls};
+use conclave_runtime::{Live, Tasks};
+use conclave_virtual_ip::{Endpoint, Protocol, UserTrust, VirtualIp, VirtualIpOptions};
 
-use super::{Components, Startup};
+use super::Startup;
 use crate::monitors::Monitors;
 
-pub(super) fn create(components: &Components, monitors: Monitors) -> VirtualIp {
-    let consensus = components.control_plane.consensus.clone();
-    let schema = components.storage.schema.clone();
-    VirtualIp::new(consensus.clone(), move || {
-        *schema.borrow() && monitors.is_ready() && !consensus.is_leader_unreachable()
-    })
+pub(super) fn create(monitors: Monitors) -> VirtualIp {
+    VirtualIp::new(monitors.consensus.clone(), move || monitors.is_ready())
 }
 
 /// Describes an HTTPS port that the node also serves on the virtual IP.
@@ -26,7 +22,12 @@ pub(super) fn https_endpoint(tasks: &Tasks, port: u16, tls: &ServerTls, router: 
 }
 
 /// Starts the virtual IP with the HTTPS `endpoints`, the broker and the redirect from HTTP.
-pub(super) fn start(startup: &Startup<'_>, virtual_ip: &VirtualIp, mut endpoints: Vec<Endpoint>) {
+pub(super) fn start(
+    startup: &Startup<'_>,
+    virtual_ip: &VirtualIp,
+    mut endpoints: Vec<Endpoint>,
+    certificate: Live<Option<PublicCertificate>>,
+) {
     let config = startup.config;
     let target = config.listen_address();
     let mut servers = vec![(config.ports.broker, config.agent_listen_addresses())];
@@ -41,6 +42,16 @@ pub(super) fn start(startup: &Startup<'_>, virtual_ip: &VirtualIp, mut endpoints
             tasks: startup.tasks.services.clone(),
         });
     }
-    let interface = config.virtual_ip.interface.clone();
-    virtual_ip.start(VirtualIpOptions { interface, endpoints }, &startup.tasks.consul);
+    let options = VirtualIpOptions {
+        interface: config.virtual_ip.interface.clone(),
+        never_holds: config.virtual_ip.never_hold,
+        endpoints,
+        rest_port: config.ports.rest,
+    };
+    let trust = UserTrust {
+        ca_bundle: startup.identity.ca_bundle.clone(),
+        certificate,
+        internal_port: config.ports.internal,
+    };
+    virtual_ip.start(options, trust, &startup.tasks.consul);
 }

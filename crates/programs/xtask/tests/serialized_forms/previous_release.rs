@@ -12,6 +12,12 @@ use crate::comparison::incompatibilities;
 const REVIEWED_CHANGES: &[&str] = &[
     // It needs `Feature::DataNodes`.
     "cluster-state::DatabaseCommand.AddMember",
+    // The command only prints a preview.
+    "drill::PreviewStep.waits_for",
+    // A drill of version 0.5 then measures the virtual IP from its own node only.
+    "drill::RestProbe",
+    // Version 0.5 reads an unknown cause as `other`.
+    "status::OutageCause.virtual_ip",
 ];
 
 #[test]

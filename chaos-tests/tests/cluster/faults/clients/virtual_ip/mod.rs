@@ -2,6 +2,7 @@
 
 mod capabilities;
 mod handover;
+mod reachability;
 mod rehearsal;
 mod testbed;
 

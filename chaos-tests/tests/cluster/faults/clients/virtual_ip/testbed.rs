@@ -163,8 +163,9 @@ impl Testbed<'_> {
                 return None;
             };
             let status = self.test.status(via_node).await?;
-            let expected = json!({"address": self.address, "name": NAME, "holder": format!("node{holder}")});
-            (is_expected(holder) && status["virtual_ip"] == expected).then_some(holder)
+            let shown = ["address", "name", "holder"].map(|field| &status["virtual_ip"][field]);
+            let expected = [json!(self.address), json!(NAME), json!(format!("node{holder}"))];
+            (is_expected(holder) && shown == expected.each_ref()).then_some(holder)
         })
         .await
     }

@@ -380,7 +380,7 @@ async fn secrets_provider() {
     let assert_only_provider_fails = async || {
         api.assert_rejected("GET /secrets/password", Value::Null, &["vault"])
             .await;
-        test.wait_for_cause(1, "secrets_provider_unavailable").await;
+        test.wait_for_failing_providers(1, 1).await;
         test.assert_status_matches_writes(&[1], &[]).await;
     };
     while_slow(PROCESS_STOP_TIME, || freeze_only(process), assert_readable()).await;

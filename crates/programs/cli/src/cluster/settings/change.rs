@@ -5,10 +5,11 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_backup::BackupTarget;
+use conclave_cluster_state::backup::KnownTarget;
 use conclave_cluster_state::settings::{BACKUP_TARGET, CONFIGURATION, NODE_RETENTION};
 use conclave_cluster_state::{ClusterState, Rejection};
 use conclave_config::{ConfigFile, Key, NodeConfig};
-use conclave_consensus::{AdminClient, ConsensusError};
+use conclave_consensus::{AdminClient, ConsensusError, cluster_incarnation};
 use conclave_net::{ClusterKey, PublicCertificate};
 use conclave_node::settings::{ClusterSettings, HIDDEN, node_retention, shortened_retention};
 use conclave_postgres::parameters::Parameters;
@@ -18,7 +19,8 @@ use nix::unistd::{Uid, User};
 use serde_json::{Value, json};
 
 use super::{cluster_key, postgres, rollout};
-use crate::cluster::{NodeArgs, identity, virtual_ip};
+use crate::cluster::stranded_agents::AgentArgs;
+use crate::cluster::{NodeArgs, identity, lockout, virtual_ip};
 use crate::state_copy::fetch_state;
 use conclave_node::settings::sources::{is_target_access, read_source};
 
@@ -44,6 +46,8 @@ pub(crate) struct ChangeArgs {
     /// Confirm a change with which the cluster keeps less history or fewer backups.
     #[arg(long)]
     pub(crate) accept_data_loss: bool,
+    #[command(flatten)]
+    agents: AgentArgs,
 }
 
 /// What a change may do to the backup target that the cluster already uses.
@@ -61,6 +65,7 @@ pub(crate) struct Change<'a> {
     /// This node's effective configuration before the change.
     pub(crate) config: NodeConfig,
     pub(crate) target_check: TargetCheck,
+    agents: AgentArgs,
     /// The PostgreSQL parameters that change. `None` resets one.
     parameters: BTreeMap<String, Option<String>>,
     before: ClusterSettings,
@@ -82,6 +87,7 @@ impl<'a> Change<'a> {
             file: ConfigFile::read(node.config_file())?,
             config,
             target_check: TargetCheck::Unchanged,
+            agents: AgentArgs::default(),
             parameters: BTreeMap::new(),
             before,
             state,
@@ -199,7 +205,10 @@ impl<'a> Change<'a> {
         if self.changes_any(|key| is_target_access(key) || key == "backup.passphrase_file") {
             self.check_target(&after).await?;
         }
-        Ok(())
+        if self.changes_any(|key| key.starts_with("tls.") || key == "virtual_ip.name") {
+            lockout::check_certificate_name(&after)?;
+        }
+        lockout::check_settings(&self.config, &after, &self.state, &self.agents).await
     }
 
     async fn check_target(&self, after: &NodeConfig) -> Result<()> {
@@ -207,7 +216,10 @@ impl<'a> Change<'a> {
         let target = BackupTarget::new(section)?;
         match (self.state.setting(&BACKUP_TARGET)?, self.target_check) {
             (None, _) | (_, TargetCheck::NewTarget) => drop(target.open().await?),
-            (Some(known), TargetCheck::NewPassphrase) => target.check_new_passphrase(&known).await?,
+            (Some(known), TargetCheck::NewPassphrase) => {
+                target.check_new_passphrase(&known).await?;
+                self.check_owner(&known).await?;
+            }
             (Some(known), TargetCheck::Unchanged) => {
                 target.open_known(&known, &self.cluster_key).await.context(
                     "these settings do not open the cluster's backups. For a deliberate change, run \
@@ -231,6 +243,22 @@ impl<'a> Change<'a> {
             bail!("backup.target: {missing}");
         }
         Ok(())
+    }
+
+    /// Fails if another cluster owns the backups, because only the owner can change their passphrase.
+    async fn check_owner(&self, known: &KnownTarget) -> Result<()> {
+        let system_id = self.state.archive_id(self.config.external_database.is_some());
+        let Some((section, system_id)) = self.config.backup.as_ref().zip(system_id) else {
+            return Ok(());
+        };
+        match BackupTarget::new(section)?.open_known(known, &self.cluster_key).await {
+            Ok(repository) => Ok(repository
+                .check_owner(&system_id, &cluster_incarnation(&self.state))
+                .await?),
+            Err(error) if self.state.is_copy() => Err(error.into()),
+            // The command also replaces a passphrase that is lost.
+            Err(_) => Ok(()),
+        }
     }
 
     fn check_retention(&self) -> Result<()> {
@@ -309,7 +337,8 @@ impl<'a> Change<'a> {
     }
 
     /// Validates and commits the change, waits for the nodes, and prints the result.
-    pub(crate) async fn finish(self, args: &ChangeArgs) -> Result<()> {
+    pub(crate) async fn finish(mut self, args: &ChangeArgs) -> Result<()> {
+        self.agents.strand_agents = args.agents.strand_agents || args.dry_run;
         self.validate(args.accept_data_loss || args.dry_run).await?;
         let mut revision = self.before.revision;
         let mut notes = Vec::new();

@@ -151,6 +151,7 @@ impl Setup {
             address: self.command.virtual_ip,
             name: self.command.virtual_ip_name.clone(),
             interface: None,
+            never_hold: false,
         };
         section.validate().map_err(anyhow::Error::msg)?;
         if let Some(token) = &self.command.token {

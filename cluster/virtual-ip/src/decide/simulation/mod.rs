@@ -1,13 +1,18 @@
-//! Runs the assigner and the holders against a model of Raft, of the kernels and of one client's neighbour cache.
+//! Runs the assigner, the holders and the probers against a model of Raft, of the kernels, of the users' network and of
+//! one client's neighbour cache.
+
+mod probes;
 
 use std::time::Duration;
 
 use conclave_cluster_state::NodeId;
+use conclave_status::Reachability;
 use conclave_status::details::Eligibility;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{Action, Admission, Assigner, Assignment, CONFIRMATION_TIMEOUT, Holder, LIFETIME, Observation, Responses};
+use probes::Network;
 
 const NODES: usize = 3;
 const TICK: Duration = Duration::from_millis(50);
@@ -52,6 +57,7 @@ struct World {
     neighbour: usize,
     cut_requests: usize,
     has_overlapped: bool,
+    network: Network,
 }
 
 fn id(index: usize) -> NodeId {
@@ -84,6 +90,7 @@ impl World {
             neighbour: 0,
             cut_requests: 0,
             has_overlapped: false,
+            network: Network::default(),
         };
         world.run(Duration::from_secs(2));
         world
@@ -103,6 +110,7 @@ impl World {
     fn elect(&mut self, leader: usize) {
         self.leader = leader;
         self.assigner = Assigner::new(id(leader));
+        self.network.tracker = Default::default();
     }
 
     fn run(&mut self, duration: Duration) {
@@ -112,6 +120,7 @@ impl World {
             self.run_leader();
             for index in 0..NODES {
                 self.run_node(index);
+                self.run_prober(index);
             }
             self.run_client();
             let holders = self.holders();
@@ -136,14 +145,20 @@ impl World {
                 _lost_or_rejected => {}
             }
         }
+        self.update_reachability();
+        let reachability = &self.network.reachability;
         let own = self.nodes[self.leader].eligibility;
         let mut responses = Responses::from([(id(self.leader), own)]);
         for (index, node) in self.nodes.iter().enumerate() {
-            if node.fault.is_none() && Assigner::needs_response(id(index), own, self.committed) {
+            if node.fault.is_none()
+                && self
+                    .assigner
+                    .needs_response(id(index), own, self.committed, reachability)
+            {
                 responses.insert(id(index), node.eligibility);
             }
         }
-        if let Some(next) = self.assigner.decide(self.now, self.committed, &responses) {
+        if let Some(next) = self.assigner.decide(self.now, self.committed, &responses, reachability) {
             self.proposals.push((self.committed, next));
         }
     }
@@ -275,6 +290,10 @@ fn planned_moves_of_the_virtual_ip_cut_no_request() {
             world.assert_settles();
             assert_eq!(world.holders(), [leader], "seed {seed}");
             assert_eq!((world.cut_requests, world.has_overlapped), (0, false), "seed {seed}");
+            assert!(
+                !world.network.has_failed,
+                "seed {seed}: a planned move counts as a failure"
+            );
             world.nodes[holder].eligibility = Eligibility::Ready;
         }
     });
@@ -284,7 +303,7 @@ fn planned_moves_of_the_virtual_ip_cut_no_request() {
 fn a_new_leader_takes_the_virtual_ip_from_a_silent_holder_in_its_first_round() {
     let current = Assignment::default().moved_to(id(0));
     let responses = Responses::from([(id(1), Eligibility::Ready)]);
-    let next = Assigner::new(id(1)).decide(Duration::ZERO, current, &responses);
+    let next = Assigner::new(id(1)).decide(Duration::ZERO, current, &responses, &Reachability::default());
     assert_eq!(next, Some(current.moved_to(id(1))));
 }
 
@@ -293,8 +312,18 @@ fn a_holder_that_never_hands_over_loses_the_virtual_ip() {
     let current = Assignment::default().moved_to(id(0));
     let responses = Responses::from([(id(0), Eligibility::Ready), (id(1), Eligibility::Ready)]);
     let mut assigner = Assigner::new(id(1));
-    let requested = assigner.decide(Duration::ZERO, current, &responses).unwrap();
-    assert_eq!(assigner.decide(super::DRAIN_TIMEOUT, requested, &responses), None);
-    let forced = assigner.decide(super::planned_move_timeout(), requested, &responses);
+    let requested = assigner
+        .decide(Duration::ZERO, current, &responses, &Reachability::default())
+        .unwrap();
+    assert_eq!(
+        assigner.decide(super::DRAIN_TIMEOUT, requested, &responses, &Reachability::default()),
+        None
+    );
+    let forced = assigner.decide(
+        super::planned_move_timeout(),
+        requested,
+        &responses,
+        &Reachability::default(),
+    );
     assert_eq!(forced, Some(requested.moved_to(id(1))));
 }

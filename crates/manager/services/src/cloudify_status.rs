@@ -1,0 +1,56 @@
+//! Presents the cluster's assessment in the format of Cloudify's `/cluster-status`. It decides nothing itself.
+
+use conclave_model::{ClusterService, Health, JsonObject, ServiceNode, Status};
+use conclave_status::{Cause, ClusterStatus, NodeStatus, Service};
+
+use crate::cluster::CLOUDIFY_VERSION;
+
+pub fn cloudify_status(status: &ClusterStatus, is_database_external: bool) -> Status<ClusterService> {
+    let names = [
+        ("manager", Service::Manager),
+        ("db", Service::Database),
+        ("broker", Service::Broker),
+    ];
+    let named_service = |(name, service): (&str, Service)| {
+        let assessed = status.service(service);
+        let named_node = |node: &NodeStatus| (node.name.clone(), service_node(status, service, node));
+        let view = ClusterService {
+            status: cloudify_health(assessed.health),
+            is_external: service == Service::Database && is_database_external,
+            failures: describe(&assessed.causes),
+            nodes: status.nodes.iter().map(named_node).collect(),
+        };
+        (name.to_owned(), view)
+    };
+    Status {
+        status: cloudify_health(Some(status.status)),
+        services: names.map(named_service).into(),
+    }
+}
+
+fn service_node(status: &ClusterStatus, service: Service, node: &NodeStatus) -> ServiceNode {
+    let assessed = status.service_on(service, node);
+    ServiceNode {
+        status: cloudify_health(assessed.health),
+        private_ip: node.address.clone(),
+        public_ip: node.address.clone(),
+        version: CLOUDIFY_VERSION.into(),
+        failures: describe(&assessed.causes),
+        services: JsonObject::new(),
+        metrics: Vec::new(),
+    }
+}
+
+fn cloudify_health(health: Option<conclave_status::Health>) -> Health {
+    match health {
+        Some(conclave_status::Health::Healthy) => Health::Ok,
+        Some(conclave_status::Health::Degraded) => Health::Degraded,
+        Some(conclave_status::Health::Unavailable) => Health::Fail,
+        None => Health::Unknown,
+    }
+}
+
+fn describe(causes: &[&Cause]) -> Vec<String> {
+    let describe_cause = |cause: &&Cause| format!("{}: {}", cause.what, cause.why);
+    causes.iter().map(describe_cause).collect()
+}
