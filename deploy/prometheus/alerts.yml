@@ -19,13 +19,24 @@ groups:
           summary: "No node of {{ or $labels.job \"Conclave\" }} responds"
           description: "Check the nodes, and the network between them and Prometheus."
 
+      # The other nodes report a failed one. The rules for causes leave out everything that follows from it.
       - alert: ConclaveNodeDown
-        expr: up{job=~"conclave.*"} == 0
+        expr: max by (job, node) (conclave_node_down) == 1
         for: 2m
         labels: {severity: error}
         annotations:
-          summary: "{{ $labels.instance }} does not respond"
+          summary: "{{ $labels.node }} of {{ $labels.job }} does not respond"
           description: "Check its manager with `systemctl status conclave`."
+
+      - alert: ConclaveNodeNotScraped
+        expr: >-
+          up{job=~"conclave.*"} == 0
+          and on (job) max by (job) (conclave_node_down) == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}, although the other nodes reach it"
+          description: "Check the target's address, its certificate, and the network between it and Prometheus."
 
       # The rules for causes cannot fire without this metric.
       - alert: ConclaveMetricsAbsent
@@ -37,7 +48,7 @@ groups:
           description: "Check that Prometheus scrapes /metrics on the status port, and drops no metrics."
 
       - alert: ConclaveDegraded
-        expr: max by (job, code) (conclave_cluster_causes{severity="error"}) > 0
+        expr: max by (job, code) (conclave_cluster_root_causes{severity="error", code!="node_unreachable"}) > 0
         for: 2m
         labels: {severity: error}
         annotations:
@@ -45,7 +56,8 @@ groups:
           description: "Run `conclave status` on any node for the cause and its remedy."
 
       - alert: ConclaveAtRisk
-        expr: max by (job, code) (conclave_cluster_causes{severity="warning", code!~"node_flapping|packet_loss"}) > 0
+        expr: >-
+          max by (job, code) (conclave_cluster_root_causes{severity="warning", code!~"node_flapping|packet_loss"}) > 0
         for: 3m
         labels: {severity: warning}
         annotations:
@@ -162,6 +174,22 @@ groups:
         annotations:
           summary: "An execution in {{ $labels.job }} has been queued for more than 10 minutes"
           description: "Its page in the console shows what it waits for."
+
+      - alert: ConclaveExecutionsStuck
+        expr: max by (job) (conclave_executions_stuck) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} executions of {{ $labels.job }} make no progress"
+          description: "`store.stuck_executions` in `conclave status --json` has their IDs."
+
+      - alert: ConclaveSecretsProvidersFailing
+        expr: max by (job) (conclave_secrets_providers_unavailable) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} secrets providers of tenants in {{ $labels.job }} cannot be read"
+          description: "The manager's log names each provider and its tenant."
 
       - alert: ConclaveWebhooksFailing
         expr: max by (job) (conclave_webhook_queue_age_seconds) > 900

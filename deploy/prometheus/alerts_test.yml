@@ -30,6 +30,41 @@ tests:
         eval_time: 15m
         exp_samples: []
 
+  - name: one node fails
+    interval: 1m
+    input_series:
+      - *up
+      - *no_backups
+      - {series: 'up{job="conclave", instance="b"}', values: 0x60}
+      - {series: 'conclave_node_down{job="conclave", instance="a", node="node1"}', values: 0x60}
+      - {series: 'conclave_node_down{job="conclave", instance="a", node="node2"}', values: 1x60}
+      - series: 'conclave_cluster_causes{job="conclave", instance="a", severity="warning", code="no_redundancy"}'
+        values: 1x60
+      - series: 'conclave_cluster_root_causes{job="conclave", instance="a", severity="error", code="node_unreachable"}'
+        values: 1x60
+    promql_expr_test:
+      - expr: count by (alertname, node) (ALERTS)
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="ConclaveNodeDown", node="node2"}', value: 1}]
+
+  - name: a running node cannot be scraped, and tenants have problems
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - {series: 'up{job="conclave", instance="b"}', values: 0x60}
+      - {series: 'conclave_node_down{job="conclave", instance="a", node="node2"}', values: 0x60}
+      - {series: 'conclave_executions_stuck{job="conclave", instance="a"}', values: 1x60}
+      - {series: 'conclave_secrets_providers_unavailable{job="conclave", instance="a"}', values: 1x60}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="ConclaveNodeNotScraped"}', value: 1}
+          - {labels: '{alertname="ConclaveExecutionsStuck"}', value: 1}
+          - {labels: '{alertname="ConclaveSecretsProvidersFailing"}', value: 1}
+
   - name: packet loss and a flapping node appear in only half of the scrapes
     interval: 1m
     input_series:
