@@ -355,7 +355,7 @@ cause_codes! {
         "Correct the bucket's lifecycle rules, and run `conclave backup create`. The warning ends when \
          `conclave backup prune` or the schedule removes that backup.";
     VirtualIpUnconfirmed = "virtual_ip_unconfirmed", Warning,
-        "No node has ever reached the virtual IP on another node.",
+        "The nodes cannot confirm that the virtual IP works, because they do not reach it on its holder.",
         "Allow the nodes to connect to the address. Check that the network delivers its packets to every node.";
     VirtualIpAvoidsNode = "virtual_ip_avoids_node", Warning,
         "The virtual IP did not work on a node, so that node gets it last.",

@@ -19,7 +19,11 @@ pub struct Reachability {
     pub confirmed_ports: BTreeSet<u16>,
     /// The nodes on which the address has failed, in that order.
     pub avoided: Vec<NodeId>,
+    /// The nodes on which the address worked when they last held it.
+    pub proven: BTreeSet<NodeId>,
     pub failure: Option<AddressFailure>,
+    /// Whether the address counts as working only because users connect to it.
+    pub is_overruled: bool,
 }
 
 /// A failure that lasts until a node reaches the address again, also while the address moves.
@@ -69,6 +73,15 @@ impl Reachability {
             return vec![Cause::new(code, "cluster/virtual_ip", why, Some(failure.since))];
         }
         let mut causes = Vec::new();
+        if self.is_overruled {
+            let why = format!("users connect to {address}, but the other nodes cannot, so idle times count as outages");
+            causes.push(Cause::new(
+                CauseCode::VirtualIpUnconfirmed,
+                "cluster/virtual_ip",
+                why,
+                None,
+            ));
+        }
         for node in status.nodes.iter().filter(|node| self.avoided.contains(&node.id)) {
             let name = &node.name;
             let why = format!("the other nodes could not use {address} while {name} held it, so it was moved");

@@ -132,6 +132,12 @@ fn redact_components(parts: &mut Components) {
     if let Some(Optional::Enabled(messaging)) = details(&mut parts.broker) {
         redact(&mut messaging.broker.cause);
     }
+    if let Some(executor) = details(&mut parts.executor) {
+        executor
+            .missing_protections
+            .values_mut()
+            .for_each(|reason| REDACTED.clone_into(reason));
+    }
     if let Some(files) = details(&mut parts.files) {
         redact(&mut files.error);
         redact(&mut files.watch_failure);
@@ -194,6 +200,9 @@ mod tests {
                     if is_error(name) && !field.is_object() {
                         *field = json!(MARKER);
                         count += 1;
+                    }
+                    if name == "missing_protections" {
+                        *field = json!({"cpu": MARKER});
                     }
                     count += mark_errors(field);
                 }

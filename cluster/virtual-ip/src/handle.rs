@@ -64,6 +64,10 @@ impl VirtualIp {
         }
     }
 
+    pub fn has_started(&self) -> bool {
+        self.targets.get().is_some()
+    }
+
     /// Starts the jobs. Users' work must not be able to block the threads of `tasks`.
     pub fn start(&self, options: VirtualIpOptions, trust: UserTrust, tasks: &Tasks) {
         let ports = Ports {
@@ -119,7 +123,11 @@ impl VirtualIp {
         {
             probe::request(endpoint, address, name.as_deref(), &targets.trust).await?;
         }
-        placement().assignment.holder.ok_or(ProbeError::NoHolder)
+        // A request that was still waiting when this node took the address has reached only this node.
+        match placement().assignment.holder {
+            Some(holder) if holder == me => Err(ProbeError::LocalAddress),
+            holder => holder.ok_or(ProbeError::NoHolder),
+        }
     }
 
     /// Lets the running requests finish, and hands the address over. The process never takes it again.

@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 use super::DrillLock;
 use crate::{Cause, CauseCode, ClusterStatus};
 
-/// A failover can delay the renewal of the lock by this long.
-const RENEWAL_DELAY: SignedDuration = SignedDuration::from_secs(10);
+/// A renewal of the lock can be this late. The fault's first window already covers a failover, and a longer delay would
+/// call a real failure deliberate after a drill was killed.
+const RENEWAL_DELAY: SignedDuration = SignedDuration::from_secs(2);
 
 /// The drill that is running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]

@@ -132,7 +132,10 @@ impl RollingRestart {
     /// # Errors
     /// Returns the reason why the cluster cannot be restarted now.
     pub fn plan(id: String, options: RestartOptions, status: &ClusterStatus, now: Timestamp) -> Result<Self, String> {
-        if let Some(running) = Self::latest(status, now).filter(Self::is_in_progress) {
+        if let Some(drill) = &status.drill {
+            return Err(format!("cannot restart: {}. Wait for its end", drill.describe()));
+        }
+        if let Some(running) = Self::in_progress(status, now) {
             return Err(format!(
                 "a rolling restart is already running: {}. `conclave cluster restart --cancel` ends it",
                 running.message
@@ -168,6 +171,11 @@ impl RollingRestart {
     /// restart.
     fn is_in_progress(&self) -> bool {
         self.status == RestartStatus::Running && (self.id.is_some() || self.message != "starting")
+    }
+
+    /// Returns the restart that is running, if there is one.
+    pub fn in_progress(status: &ClusterStatus, now: Timestamp) -> Option<Self> {
+        Self::latest(status, now).filter(Self::is_in_progress)
     }
 
     /// Returns the newest state that any node reports.

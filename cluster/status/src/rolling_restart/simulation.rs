@@ -249,3 +249,15 @@ fn the_leader_drives_unless_its_release_cannot() {
     let second = RollingRestart::plan("next".into(), RestartOptions::default(), &status, Timestamp::UNIX_EPOCH);
     assert!(second.unwrap_err().contains("already running"));
 }
+
+#[test]
+fn no_restart_begins_during_a_drill() {
+    let status = assessed(3, |status, _| {
+        status.drill = Some(crate::RunningDrill {
+            id: Some(7),
+            node: None,
+        });
+    });
+    let planned = RollingRestart::plan("run".into(), RestartOptions::default(), &status, Timestamp::UNIX_EPOCH);
+    assert!(planned.unwrap_err().contains("drill 7 is running"));
+}

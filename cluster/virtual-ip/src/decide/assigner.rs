@@ -51,7 +51,7 @@ impl Assigner {
         current: Assignment,
         reachability: &Reachability,
     ) -> bool {
-        own != Eligibility::Ready || reachability.avoided.contains(&self.me) || current.holder == Some(peer)
+        own != Eligibility::Ready || !reachability.avoided.is_empty() || current.holder == Some(peer)
     }
 
     /// Returns the assignment that should replace `current`, if any.
@@ -63,7 +63,7 @@ impl Assigner {
         reachability: &Reachability,
     ) -> Option<Assignment> {
         self.record(now, responses);
-        let best = self.best_candidate(now, current, &reachability.avoided);
+        let best = self.best_candidate(now, current, reachability);
         let working = current
             .holder
             .filter(|node| self.eligibility(*node) != Eligibility::Unable);
@@ -106,7 +106,8 @@ impl Assigner {
         response.map_or(Eligibility::Unable, |(eligibility, _)| *eligibility)
     }
 
-    fn best_candidate(&self, now: Duration, current: Assignment, avoided: &[NodeId]) -> Option<NodeId> {
+    fn best_candidate(&self, now: Duration, current: Assignment, reachability: &Reachability) -> Option<NodeId> {
+        let avoided = &reachability.avoided;
         let nodes = self.recent.keys().copied();
         let candidates = nodes.filter(|node| self.eligibility(*node) < Eligibility::Stopping);
         candidates.min_by_key(|node| {
@@ -116,10 +117,13 @@ impl Assigner {
             let is_successor = current.successor == Some(*node);
             // If the address has failed everywhere, it returns to the first node, where it last worked.
             let failure_order = avoided.iter().position(|other| other == node);
+            // After a failure, an untried node may have the same fault.
+            let is_doubtful = !avoided.is_empty() && !reachability.proven.contains(node);
             (
                 self.eligibility(*node) == Eligibility::Unready,
                 failure_order,
                 self.eligibility(*node),
+                is_doubtful,
                 !is_stable_leader,
                 !is_holder,
                 !is_successor,

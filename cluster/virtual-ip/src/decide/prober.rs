@@ -40,6 +40,9 @@ pub(crate) struct ProbeReport {
     /// The epoch of the assignment during which the results were measured.
     pub(crate) epoch: u64,
     pub(crate) ports: BTreeMap<u16, PortResult>,
+    /// Whether these are the holder's results, which come from users' connections.
+    #[serde(default)]
+    pub(crate) is_from_users: bool,
 }
 
 impl ProbeReport {
@@ -121,6 +124,7 @@ impl Prober {
         confirmed_ports: &BTreeSet<u16>,
     ) {
         self.report.ports.clear();
+        self.report.is_from_users = true;
         if unreachable.is_empty() {
             self.accused_since = None;
             return;

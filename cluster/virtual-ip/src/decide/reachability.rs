@@ -73,6 +73,15 @@ impl ReachabilityTracker {
         }
         next.failure = Some(failure).filter(has_failed_ports);
 
+        if let Some(holder) = probes.assignment.holder {
+            if next.failure.is_none() && required.is_subset(&reached) {
+                next.proven.insert(holder);
+            } else if next.avoided.contains(&holder) {
+                next.proven.remove(&holder);
+            }
+        }
+        next.is_overruled = is_overruled(probes);
+
         // If an avoided node works again, the fault may not have been that of any node.
         let is_holder_avoided = probes
             .assignment
@@ -95,6 +104,20 @@ impl ReachabilityTracker {
         let (_, since) = *self.failing.get_or_insert((epoch, probes.now));
         Some(probes.now - since)
     }
+}
+
+/// Returns whether users reach the REST port, although the nodes that have tried it do not.
+fn is_overruled(probes: &Probes<'_>) -> bool {
+    let has_result = |is_from_users: bool, result: PortResult| {
+        let mut reports = probes
+            .reports
+            .iter()
+            .filter(|report| report.is_from_users == is_from_users);
+        reports.any(|report| report.ports.get(&probes.ports.rest) == Some(&result))
+    };
+    has_result(true, PortResult::Reached)
+        && has_result(false, PortResult::Unreachable)
+        && !has_result(false, PortResult::Reached)
 }
 
 fn has_failed_ports(failure: &AddressFailure) -> bool {

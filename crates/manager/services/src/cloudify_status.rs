@@ -1,7 +1,7 @@
 //! Presents the cluster's assessment in the format of Cloudify's `/cluster-status`. It decides nothing itself.
 
 use conclave_model::{ClusterService, Health, JsonObject, ServiceNode, Status};
-use conclave_status::{Cause, ClusterStatus, NodeStatus, Service};
+use conclave_status::{Cause, ClusterStatus, NodeStatus, RunningDrill, Service};
 
 use crate::cluster::CLOUDIFY_VERSION;
 
@@ -17,7 +17,7 @@ pub fn cloudify_status(status: &ClusterStatus, is_database_external: bool) -> St
         let view = ClusterService {
             status: cloudify_health(assessed.health),
             is_external: service == Service::Database && is_database_external,
-            failures: describe(&assessed.causes),
+            failures: describe(status, &assessed.causes),
             nodes: status.nodes.iter().map(named_node).collect(),
         };
         (name.to_owned(), view)
@@ -35,7 +35,7 @@ fn service_node(status: &ClusterStatus, service: Service, node: &NodeStatus) -> 
         private_ip: node.address.clone(),
         public_ip: node.address.clone(),
         version: CLOUDIFY_VERSION.into(),
-        failures: describe(&assessed.causes),
+        failures: describe(status, &assessed.causes),
         services: JsonObject::new(),
         metrics: Vec::new(),
     }
@@ -50,7 +50,13 @@ fn cloudify_health(health: Option<conclave_status::Health>) -> Health {
     }
 }
 
-fn describe(causes: &[&Cause]) -> Vec<String> {
+/// Describes the causes, and then a running drill, because this format has no other place for one.
+fn describe(status: &ClusterStatus, causes: &[&Cause]) -> Vec<String> {
     let describe_cause = |cause: &&Cause| format!("{}: {}", cause.what, cause.why);
-    causes.iter().map(describe_cause).collect()
+    let drill = status.drill.as_ref().filter(|_| !causes.is_empty());
+    causes
+        .iter()
+        .map(describe_cause)
+        .chain(drill.map(RunningDrill::describe))
+        .collect()
 }

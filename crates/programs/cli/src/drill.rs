@@ -207,6 +207,13 @@ pub(crate) async fn run(command: DrillCommand) -> Result<ExitCode> {
     } else {
         command.plan.clone()
     };
+    if let Some(dir) = command.html.as_deref().and_then(Path::parent) {
+        ensure!(
+            dir.as_os_str().is_empty() || dir.is_dir(),
+            "--html: {} is not a directory",
+            dir.display()
+        );
+    }
     let preview = runner.preview(&plan).await?;
     if command.dry_run {
         print_line(if command.json {
@@ -340,6 +347,7 @@ fn format_report(report: &DrillReport) -> String {
                 "! {} was {value}, above the limit of {}",
                 objective.name, objective.limit
             ),
+            None if report.error.is_some() => continue,
             None => format!("! {} is unknown", objective.name),
         });
     }

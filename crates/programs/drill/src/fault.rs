@@ -86,12 +86,8 @@ impl Run<'_> {
         };
         observation.milestones = milestones;
         tokio::time::sleep(MARGIN).await;
-        if observation.status_after.is_ok() {
-            let max_pause = Duration::try_from_secs_f64(self.runner.objectives.max_pause_seconds);
-            self.probes
-                .wait_for_user_address(max_pause.unwrap_or(Duration::MAX))
-                .await;
-        }
+        let max_pause = Duration::try_from_secs_f64(self.runner.objectives.max_pause_seconds);
+        self.probes.wait_for_write(max_pause.unwrap_or(Duration::MAX)).await;
         Ok(observation)
     }
 
@@ -183,6 +179,9 @@ impl Run<'_> {
         observation.was_served = was_served.map(|was_served| was_served && ending != Ending::PauseTooLong);
         Ok(match ending {
             Ending::OtherFailure(failure) => Err(anyhow!("the fault was ended because of another failure: {failure}")),
+            Ending::Suspended => Err(anyhow!(
+                "the drill was suspended, so its lease expired and the fault ended"
+            )),
             Ending::Completed | Ending::PauseTooLong => Ok(()),
         })
     }
@@ -212,7 +211,7 @@ impl Run<'_> {
                     }
                     progress.lock().observe(self.now(), has_effect);
                 }
-                Err(failure) => progress.lock().observe_failure(failure.to_string()),
+                Err(failure) => progress.lock().observe_failure(self.now(), failure.to_string()),
             }
             tokio::time::sleep(HEALTH_INTERVAL).await;
         }

@@ -1,7 +1,9 @@
 //! Decides when a fault ends. This module does no I/O, and its times are in seconds since the start of the drill.
 
 use conclave_cluster_state::NodeId;
+use conclave_status::rolling_restart::RollingRestart;
 use conclave_status::{CauseCode, ClusterStatus};
+use jiff::Timestamp;
 
 use crate::measure::LastWrite;
 
@@ -14,6 +16,9 @@ const NODE_FAILURES: [CauseCode; 6] = [
     CauseCode::DatabaseDamaged,
     CauseCode::DuplicateNode,
 ];
+
+/// The share of the lease for which another node must have a problem, so that one late response ends no fault.
+const FAILURE_SHARE_OF_LEASE: f64 = 1.0 / 3.0;
 
 /// The limits of one fault.
 #[derive(Debug, Clone, Copy)]
@@ -34,6 +39,8 @@ pub(crate) enum Ending {
     PauseTooLong,
     /// Another node has this problem.
     OtherFailure(String),
+    /// The runner has not run for longer than the lease lasts.
+    Suspended,
 }
 
 /// What the runner has seen since it injected a fault.
@@ -42,7 +49,9 @@ pub(crate) struct FaultProgress {
     limits: FaultLimits,
     start: f64,
     renewed_at: f64,
-    other_failure: Option<String>,
+    checked_at: f64,
+    /// The problem of another node that every observation since this time has shown.
+    other_failure: Option<(f64, String)>,
     /// The time since which every observation has shown the fault's effect.
     effect_since: Option<f64>,
 }
@@ -53,6 +62,7 @@ impl FaultProgress {
             limits,
             start,
             renewed_at: start,
+            checked_at: start,
             other_failure: None,
             effect_since: None,
         }
@@ -65,8 +75,9 @@ impl FaultProgress {
         self.effect_since = has_effect.then(|| self.effect_since.unwrap_or(now));
     }
 
-    pub(crate) fn observe_failure(&mut self, description: String) {
-        self.other_failure = Some(description);
+    pub(crate) fn observe_failure(&mut self, now: f64, description: String) {
+        let since = self.other_failure.take().map_or(now, |(since, _)| since);
+        self.other_failure = Some((since, description));
     }
 
     pub(crate) fn took_effect(&self) -> bool {
@@ -79,11 +90,19 @@ impl FaultProgress {
         self.limits.max_pause.map(|_| last.sent >= disturbed_since)
     }
 
-    pub(crate) fn ending(&self, now: f64, last: LastWrite) -> Option<Ending> {
+    /// Returns the reason to end the fault now. The runner calls this many times a second.
+    pub(crate) fn ending(&mut self, now: f64, last: LastWrite) -> Option<Ending> {
         let limits = self.limits;
-        if now - self.renewed_at >= limits.lease_ttl {
-            let description = self.other_failure.as_deref().unwrap_or("another node does not respond");
-            return Some(Ending::OtherFailure(description.to_owned()));
+        if now - std::mem::replace(&mut self.checked_at, now) >= limits.lease_ttl {
+            return Some(Ending::Suspended);
+        }
+        let has_expired = now - self.renewed_at >= limits.lease_ttl;
+        match &self.other_failure {
+            Some((since, description)) if has_expired || now - since >= limits.lease_ttl * FAILURE_SHARE_OF_LEASE => {
+                return Some(Ending::OtherFailure(description.clone()));
+            }
+            None if has_expired => return Some(Ending::OtherFailure("another node does not respond".into())),
+            _ => {}
         }
         let pause = now - last.finished.max(self.start);
         if limits.max_pause.is_some_and(|limit| pause > limit) {
@@ -105,6 +124,14 @@ pub(crate) fn other_failure(status: &ClusterStatus, target: NodeId) -> Option<St
     let mut causes = others.flat_map(|node| &node.causes);
     let failure = causes.find(|cause| NODE_FAILURES.contains(&cause.code))?;
     Some(format!("{}: {}", failure.what, failure.why))
+}
+
+/// Fails while a rolling restart is running, because the two could stop two nodes at once.
+pub(crate) fn ensure_no_restart(status: &ClusterStatus, now: Timestamp) -> anyhow::Result<()> {
+    match RollingRestart::in_progress(status, now) {
+        Some(restart) => anyhow::bail!("a rolling restart is running: {}", restart.message),
+        None => Ok(()),
+    }
 }
 
 /// Returns whether the other nodes have lost `target`, and have taken over its roles.
@@ -137,7 +164,7 @@ mod tests {
         let mut last = LastWrite::default();
         for now in (1..100).map(|tick| f64::from(tick) / 2.0) {
             match now >= failure_from {
-                true => progress.observe_failure("node2".into()),
+                true => progress.observe_failure(now, "node2".into()),
                 false => progress.observe(now, now >= effect_from),
             }
             if now >= writes_from {
@@ -158,7 +185,23 @@ mod tests {
         assert_eq!(simulate(1.0, 5.0, NEVER), (5.0, Ending::Completed));
         assert_eq!(simulate(NEVER, 1.0, NEVER), (10.0, Ending::Completed));
         assert_eq!(simulate(1.0, NEVER, NEVER), (5.5, Ending::PauseTooLong));
-        assert_eq!(simulate(NEVER, 1.0, 2.0), (4.5, Ending::OtherFailure("node2".into())));
+        assert_eq!(simulate(NEVER, 1.0, 2.0), (3.0, Ending::OtherFailure("node2".into())));
+    }
+
+    #[test]
+    fn a_suspended_runner_does_not_blame_another_node() {
+        let mut progress = FaultProgress::new(LIMITS, 0.0);
+        assert_eq!(progress.ending(3.5, LastWrite::default()), Some(Ending::Suspended));
+    }
+
+    #[test]
+    fn no_fault_begins_during_a_rolling_restart() {
+        let now = Timestamp::UNIX_EPOCH;
+        let mut status = assessed(3, |_, _| {});
+        ensure_no_restart(&status, now).unwrap();
+        let restart = RollingRestart::plan("run".into(), Default::default(), &status, now).unwrap();
+        status.nodes[0].report.as_mut().unwrap().parts.restart = conclave_status::example::component(restart);
+        assert!(ensure_no_restart(&status, now).is_err());
     }
 
     #[test]

@@ -198,12 +198,10 @@ impl<'a> Probes<'a> {
         self.send_rest(ProbePath::Node(holder), number, PROBE_TIMEOUT).await
     }
 
-    /// Waits for the next write through the users' address, because a load balancer can recover later than the cluster.
-    /// A timeout appears in the report as a pause.
-    pub(crate) async fn wait_for_user_address(&self, timeout: Duration) {
-        if self.user_address.is_some() {
-            let _written_or_timed_out = tokio::time::timeout(timeout, self.last_write.subscribe().changed()).await;
-        }
+    /// Waits for the next measured write, because a pause can outlast its fault and the cluster's recovery. A timeout
+    /// appears in the report as a pause.
+    pub(crate) async fn wait_for_write(&self, timeout: Duration) {
+        let _written_or_timed_out = tokio::time::timeout(timeout, self.last_write.subscribe().changed()).await;
     }
 
     fn number(&self) -> i64 {

@@ -16,6 +16,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use crate::client::Client;
+use crate::fault_progress::ensure_no_restart;
 use crate::measure::Objectives;
 use crate::plan::{FaultOptions, Step};
 use crate::probes::Probes;
@@ -179,6 +180,7 @@ impl Runner {
         self.faults.validate()?;
         let (inspection, own) = self.inspect().await?;
         let status = self.client.status(&own).await?;
+        ensure_no_restart(&status, clock::now())?;
         if let Some(cause) = status.causes_from(self.refuses_from).next() {
             bail!(
                 "refusing to drill a cluster that is not healthy: {}: {}. {}",

@@ -28,6 +28,7 @@ use http::{StatusCode, header};
 use uuid::Uuid;
 
 use crate::client::Client;
+use crate::fault_progress::ensure_no_restart;
 use crate::lease::{LEASE_TTL, Lease, Renewal};
 use crate::partition::Partition;
 use crate::plan::Fault;
@@ -91,7 +92,9 @@ impl DrillTarget {
             DrillLock::read(&state).is_some_and(|lock| lock.run == request.run),
             "another drill has started"
         );
-        if let Some(cause) = self.status.status().await.causes_from(Severity::Error).next() {
+        let status = self.status.status().await;
+        ensure_no_restart(&status, clock::now())?;
+        if let Some(cause) = status.causes_from(Severity::Error).next() {
             bail!("the cluster is not healthy: {}: {}", cause.what, cause.why);
         }
         let ends_workflows = request.fault.is_lasting() && !self.executor.custom_workflows().is_empty();

@@ -122,9 +122,15 @@ fn a_real_failure_ends_the_fault_of_a_drill() {
                 "{causes}"
             );
         }
+        let cloudify = test.api(1).send("GET /cluster-status", Value::Null).await;
+        assert!(cloudify.to_string().contains("drill 1 is running"), "{cloudify}");
+        let restart = test.conclave(1, &["cluster", "restart", "--rolling"]).unwrap_err();
+        assert!(restart.contains("drill 1 is running"), "{restart}");
         test.cluster.kill(2);
         test.assert_status_matches_loss_of(2).await;
         let report: DrillReport = serde_json::from_slice(&runner.wait_with_output().unwrap().stdout).unwrap();
+        let last = report.latency.last().unwrap();
+        assert!(last.max_ms.is_some(), "the measurement ends inside the pause: {last:?}");
         let error = report.error.unwrap_or_default();
         assert!(error.contains("because of another failure: node2"), "{error}");
     });

@@ -172,5 +172,19 @@ fn a_fault_of_the_probing_nodes_does_not_move_the_virtual_ip_away_from_its_users
         world.network.is_muted[muted] = true;
         assert_eq!(world.count_moves(SETTLE_TIME), 0);
         assert!(!world.network.has_failed);
+        assert_eq!(world.network.reachability.is_overruled, muted == 2);
     }
+}
+
+#[test]
+fn after_a_failure_the_virtual_ip_returns_to_a_node_on_which_it_has_worked() {
+    let mut world = World::new(1);
+    world.elect(2);
+    world.run(SETTLE_TIME);
+    world.network.reachability.proven = [id(2)].into();
+    world.network.blocked[..2].fill([REST, AGENTS].into());
+    world.elect(1);
+    assert_eq!(world.count_moves(SETTLE_TIME), 2);
+    world.elect(0);
+    assert_eq!((world.count_moves(SETTLE_TIME), world.holders()), (0, vec![2]));
 }

@@ -9,8 +9,8 @@ use conclave_cluster_state::settings::ROLLING_RESTART_CANCELLED;
 use conclave_config::NodeConfig;
 use conclave_consensus::AdminClient;
 use conclave_runtime::clock;
-use conclave_status::Severity;
 use conclave_status::rolling_restart::{RestartOptions, RestartStatus, RollingRestart, driver};
+use conclave_status::{CauseCode, Severity};
 use conclave_status_api::{RestartDriver, start_restart};
 use serde_json::json;
 
@@ -28,14 +28,21 @@ pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool, workflow_timeo
     let mut interrupts = Interrupts::listen()?;
     let started = Instant::now();
     let status = fetch_status(&config).await?;
-    if status.nodes.len() > 1 && status.failure_tolerance == 0 {
-        eprintln!("warning: the cluster cannot spare a node, so writes will pause during each restart");
-    }
     let options = RestartOptions {
         postgres_only,
         workflow_timeout_seconds: workflow_timeout,
     };
     let restart = start_restart(&admin, options, &status).await?;
+    if status.nodes.len() > 1 && status.failure_tolerance == 0 {
+        eprintln!("warning: the cluster cannot spare a node, so writes will pause during each restart");
+    }
+    let avoided = status
+        .causes
+        .iter()
+        .filter(|cause| cause.code == CauseCode::VirtualIpAvoidsNode);
+    if status.nodes.len() > 1 && avoided.count() + 1 >= status.nodes.len() && !postgres_only {
+        eprintln!("warning: the virtual IP works on only one node, so it stops working while that node restarts");
+    }
     for cause in status.causes_from(Severity::Error).filter(|_| !node.is_json()) {
         eprintln!("continuing the restart despite {}: {}", cause.what, cause.why);
     }

@@ -7,4 +7,5 @@ node_templates:
     type: cloudify.nodes.Root
     interfaces:
       drill:
-        probe: {implementation: probe.sh, executor: central_deployment_agent, max_retries: 0}
+        # An operation whose worker is lost runs again, and the report counts it as repeated.
+        probe: {implementation: probe.sh, executor: central_deployment_agent, max_retries: 1, retry_interval: 1}

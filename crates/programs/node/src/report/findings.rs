@@ -268,6 +268,10 @@ impl HealthReporter {
     }
 
     pub(super) fn virtual_ip(&self) -> Finding<VirtualIpDetails> {
+        // The job is the last part of the node to start.
+        if !self.virtual_ip.has_started() {
+            return Finding::disabled(None);
+        }
         let (problem, details) = self.virtual_ip.health().unzip();
         Finding {
             evidence: Evidence::Task(conclave_virtual_ip::TASK),
