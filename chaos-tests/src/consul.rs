@@ -37,18 +37,30 @@ impl ConsulClient {
             .expect("the request path is invalid")
     }
 
-    /// Sends a GET request and returns the status and body, or `None` if there is no response.
-    pub async fn get(&self, path: &str) -> Option<(u16, String)> {
-        let response = self.https.send(self.request(path), TIMEOUT).await.ok()?;
+    /// Returns a client for the same node with another token.
+    #[must_use]
+    pub fn with_token(&self, token: &str) -> Self {
+        Self {
+            token: token.into(),
+            ..self.clone()
+        }
+    }
+
+    /// Sends a request and returns the status and body, or `None` if there is no response.
+    pub async fn send(&self, method: http::Method, path: &str, body: impl Into<Bytes>) -> Option<(u16, String)> {
+        let mut request = self.request(path);
+        *request.method_mut() = method;
+        *request.body_mut() = Full::new(body.into());
+        let response = self.https.send(request, TIMEOUT).await.ok()?;
         Some((response.status, String::from_utf8_lossy(&response.body).into_owned()))
     }
 
-    /// Sends a DELETE request, and returns the status and the body.
+    pub async fn get(&self, path: &str) -> Option<(u16, String)> {
+        self.send(http::Method::GET, path, "").await
+    }
+
     pub async fn delete(&self, path: &str) -> Option<(u16, String)> {
-        let mut request = self.request(path);
-        *request.method_mut() = http::Method::DELETE;
-        let response = self.https.send(request, TIMEOUT).await.ok()?;
-        Some((response.status, String::from_utf8_lossy(&response.body).into_owned()))
+        self.send(http::Method::DELETE, path, "").await
     }
 
     /// Sends a GET request and parses the body. Returns `None` unless the response is a 200 with a JSON body.
@@ -58,29 +70,15 @@ impl ConsulClient {
     }
 
     /// Writes a key. Returns `None` if the write fails.
-    ///
-    /// # Panics
-    /// If the key is not valid in a URL path.
-    pub async fn put(&self, key: &str, value: &'static str) -> Option<()> {
-        let request = Request::put(format!("{}/v1/kv/{key}", self.base))
-            .header("x-consul-token", self.token.expose())
-            .body(Full::from(value))
-            .expect("the key is not valid in a URL path");
-        let response = self.https.send(request, TIMEOUT).await.ok()?;
-        (response.status == 200 && &*response.body == b"true").then_some(())
+    pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> Option<()> {
+        let (status, body) = self.send(http::Method::PUT, &format!("/v1/kv/{key}"), value).await?;
+        (status == 200 && body == "true").then_some(())
     }
 
     /// Sends a PUT request. Returns `None` unless the response is a 200.
-    ///
-    /// # Panics
-    /// If the path is not valid in a URL.
-    pub async fn put_path(&self, path: &str, body: &'static str) -> Option<()> {
-        let request = Request::put(format!("{}{path}", self.base))
-            .header("x-consul-token", self.token.expose())
-            .body(Full::from(body))
-            .expect("the request path is invalid");
-        let response = self.https.send(request, TIMEOUT).await.ok()?;
-        (response.status == 200).then_some(())
+    pub async fn put_path(&self, path: &str, body: impl Into<Bytes>) -> Option<()> {
+        let (status, _) = self.send(http::Method::PUT, path, body).await?;
+        (status == 200).then_some(())
     }
 
     /// Returns the KV entry for a key.

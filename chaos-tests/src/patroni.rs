@@ -65,7 +65,9 @@ impl PatroniCluster {
     /// If PostgreSQL or Patroni is not installed.
     #[must_use]
     pub fn new(test: &TestCluster) -> Self {
-        let token = test.consul_token();
+        let create = format!("consul app-token create patroni --key-prefix service/{SCOPE}/ --service {SCOPE}");
+        let created = test.conclave(1, &Vec::from_iter(create.split(' ')));
+        let token = &created.unwrap_or_else(|error| test.fail(&error))["token"];
         let store = |number: u8| {
             json!({"consul": {
                 "url": test.cluster.node(number).status, "cacert": test.cluster.ca_file(), "token": token,

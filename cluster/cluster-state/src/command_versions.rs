@@ -128,6 +128,7 @@ impl MinVersion for ConsulCommand {
             },
             Self::Register(registration) => highest(&registration.checks),
             Self::UpdateCheck { status, .. } => status.min_version(),
+            Self::BeginRestart { .. } | Self::EndRestart { .. } => Feature::ConsulRestarts.since(),
             Self::EndSessions(_)
             | Self::EndSessionsOfDead { .. }
             | Self::EndLockDelays(_)

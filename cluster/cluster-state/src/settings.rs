@@ -18,6 +18,7 @@ use crate::backup::{
     BackupCleanup, BackupProgress, BackupVerification, KnownTarget, RestoreHold, RestoreOrigin, Unclaimed,
 };
 use crate::configuration::{NodeRetention, StoredConfiguration};
+use crate::consul::NamedToken;
 use crate::database_identity::{DatabaseAcceptance, DatabaseToken};
 use crate::{ClientFacingCa, ClusterState, Command, JoinAttempt, MemberGeneration, NodeCondition, NodeId, NodeMove};
 
@@ -25,6 +26,8 @@ use crate::{ClientFacingCa, ClusterState, Command, JoinAttempt, MemberGeneration
 pub const ADMIN_PASSWORD_HASH: Setting<String> = Setting::new("admin_password_hash");
 /// Whether the Consul API needs a token: `enabled` or `disabled`.
 pub const CONSUL_ACL: Setting<String> = Setting::new("consul_acl");
+/// The named tokens of the Consul API, by name.
+pub const CONSUL_TOKEN: SettingFamily<NamedToken> = SettingFamily::new("consul_token.");
 /// The ID of the restore or the recovery from which this cluster descends.
 pub const CLUSTER_INCARNATION: Setting<String> = Setting::new("cluster.life");
 /// The names that this cluster had before it gave up nodes, until it owns its backups under the new one.
@@ -390,6 +393,7 @@ impl ClusterState {
             .keys()
             .filter_map(|key| key.strip_prefix(POSTGRES_PARAMETER.prefix));
         errors.extend(parameters.map(|name| self.setting(&POSTGRES_PARAMETER.of(name)).err()));
+        errors.extend(self.consul_tokens().into_values().map(Result::err));
         errors.into_iter().flatten().collect()
     }
 

@@ -101,6 +101,30 @@ impl ClusterState {
         &self.consul
     }
 
+    /// Returns whether two states are equal except for the files, the Consul state and the cached responses.
+    pub(crate) fn has_same_cluster(&self, other: &Self) -> bool {
+        let Self {
+            facts,
+            nodes,
+            last_node_id,
+            tokens,
+            database,
+            settings,
+            certificate_generation,
+            files: _,
+            consul: _,
+            answered: _,
+            answered_order: _,
+        } = self;
+        (settings.ptr_eq(&other.settings) || *settings == other.settings)
+            && (nodes.ptr_eq(&other.nodes) || *nodes == other.nodes)
+            && *last_node_id == other.last_node_id
+            && *tokens == other.tokens
+            && *database == other.database
+            && *certificate_generation == other.certificate_generation
+            && *facts == other.facts
+    }
+
     /// Applies the proposal at Raft log index `index`. A duplicate request gets its cached response and changes
     /// nothing.
     pub fn apply(&mut self, index: u64, proposal: Proposal) -> Response {

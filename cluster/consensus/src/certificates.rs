@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::handle::PROPOSE_TIMEOUT;
 use crate::key_generations::{self, NodeCertificates};
-use crate::state_machine::StateReceiver;
+use crate::subscriptions::StateReceiver;
 use crate::{Consensus, ConsensusError, Role};
 
 /// Maximum time between checks, because the wall clock may be changed during a sleep.

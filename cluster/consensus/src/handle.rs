@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use conclave_cluster_state::{ClusterState, Command, NodeId, Proposal, Rejection, RequestId, Response};
+use conclave_cluster_state::{ClusterState, Command, Interest, NodeId, Proposal, Rejection, RequestId, Response};
 use conclave_net::{JoinSecret, NodeIdentity, PeerConnector};
 use conclave_proto::consensus::ReportRequest;
 use conclave_proto::consensus::membership_client::MembershipClient;
@@ -27,6 +27,7 @@ use crate::peers::{Peer, Peers};
 use crate::proposal_stream::ProposalStream;
 use crate::rpc::{CALL_TIMEOUT, ProposeOutcome};
 use crate::state_machine::Raft;
+use crate::subscriptions::Subscriptions;
 use crate::timings::Timings;
 use crate::types::ServerMetrics;
 
@@ -71,7 +72,7 @@ pub struct Consensus {
     pub(crate) raft: Raft,
     pub(crate) group_commit: GroupCommit,
     pub(crate) me: NodeId,
-    pub(crate) state: watch::Receiver<Arc<ClusterState>>,
+    pub(crate) subscriptions: Subscriptions,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) peers: Arc<dyn Peers>,
     pub(crate) guard: Guard,
@@ -193,7 +194,7 @@ impl Consensus {
 
     /// Every proposal passes through this method on the node where it starts.
     async fn propose_with_retry(&self, proposal: &Proposal, timeout: Duration) -> Result<Response, ConsensusError> {
-        self.state.borrow().check_command_version(&proposal.command)?;
+        self.latest_state().check_command_version(&proposal.command)?;
         let proposal = &encode_proposal(proposal)?;
         let deadline = Instant::now() + timeout;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
@@ -259,9 +260,19 @@ impl Consensus {
         forwarded.unwrap_or_else(|error| ProposeOutcome::Failed(error.to_string()))
     }
 
-    /// Returns a watch channel with the latest applied state.
+    /// Returns the latest applied state.
+    pub fn latest_state(&self) -> Arc<ClusterState> {
+        Arc::clone(&self.subscriptions.get(Interest::Cluster).borrow())
+    }
+
+    /// Returns a watch channel with the latest applied state. Changes of files and of the Consul state do not wake it.
     pub fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
-        self.state.clone()
+        self.subscribe(Interest::Cluster)
+    }
+
+    /// Returns a watch channel with the latest applied state, which wakes for the changes of `interest`.
+    pub fn subscribe(&self, interest: Interest) -> watch::Receiver<Arc<ClusterState>> {
+        self.subscriptions.get(interest).clone()
     }
 
     /// Returns a watch channel with this node's view of the leadership.
@@ -319,7 +330,7 @@ impl Consensus {
             .applied_index_at_least(Some(index), "linearizable read")
             .await
             .map_err(|error| unavailable(error.to_string()))?;
-        Ok(Arc::clone(&self.state.borrow()))
+        Ok(self.latest_state())
     }
 
     /// Returns the voters known to this node, or `None` during a membership change. In that phase the loss of either an
@@ -342,7 +353,7 @@ impl Consensus {
     }
 
     fn peer(&self, node: NodeId) -> Result<Peer, ConsensusError> {
-        let state = self.state.borrow();
+        let state = self.latest_state();
         let record = state.nodes().get(&node).ok_or_else(|| ConsensusError::Peer {
             node,
             reason: "the node is not in the cluster".into(),

@@ -59,6 +59,7 @@ mod stalled_leader;
 mod startup;
 mod state_log;
 mod state_machine;
+mod subscriptions;
 mod switchover;
 mod timings;
 mod types;

@@ -84,7 +84,8 @@ where
     } = components.storage;
     let timings = components.timings;
     let log = log.write_metrics(components.node_id, timings.dispatch.clone());
-    let (machine, state) = StateMachine::new(snapshots.clone(), current, components.offload, timings.apply.clone());
+    let (machine, subscriptions) =
+        StateMachine::new(snapshots.clone(), current, components.offload, timings.apply.clone());
     let raft = Raft::new(
         components.node_id,
         Arc::new(components.config),
@@ -110,7 +111,7 @@ where
         group_commit: GroupCommit::new(raft.clone(), tasks),
         raft: raft.clone(),
         me: NodeId(components.node_id),
-        state,
+        subscriptions,
         leadership,
         peers: components.peers,
         guard: components.guard,

@@ -17,7 +17,8 @@ use tokio::time::Instant;
 
 use crate::handle::PROPOSE_TIMEOUT;
 use crate::member::MAX_TASK_AGE;
-use crate::state_machine::{Raft, StateReceiver};
+use crate::state_machine::Raft;
+use crate::subscriptions::StateReceiver;
 use crate::types::Group;
 use crate::{Consensus, ConsensusError};
 

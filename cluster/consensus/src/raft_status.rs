@@ -62,7 +62,7 @@ pub struct RaftStatus {
     pub applied: Option<u64>,
     /// Index and term of the last entry in this node's snapshot.
     pub snapshot: Option<(u64, u64)>,
-    /// Time since the last message from the leader. It is zero on the leader itself.
+    /// Time since the last message from the leader. On the leader, it is zero while a majority responds.
     pub last_contact: Option<Duration>,
     pub members: BTreeMap<NodeId, RaftMemberStatus>,
     /// Index of the entry that set the current membership.
@@ -100,7 +100,8 @@ impl Consensus {
             (NodeId(id), raft_status)
         });
         let last_contact = match role {
-            Role::Leader => Some(Duration::ZERO),
+            Role::Leader if self.leadership.borrow().has_quorum => Some(Duration::ZERO),
+            Role::Leader => metrics.last_quorum_acked.map(|acked| acked.elapsed()),
             _ => self.leader_contact.elapsed(),
         };
         RaftStatus {

@@ -24,6 +24,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node may take to stop counting.
 const STEP_ASIDE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const OPERATOR: &str = "an operator";
 const MAX_PATHS_IN_HISTORY: usize = 6;
 
 /// The connection through which a removal reaches the cluster.
@@ -190,6 +191,7 @@ impl Connection<'_> {
     async fn remove(
         self,
         node: &NodeRecord,
+        requester: &str,
         data_loss: DataLoss,
         timeout: Duration,
     ) -> Result<LocalData, ConsensusError> {
@@ -223,7 +225,7 @@ impl Connection<'_> {
         if steps_aside {
             self.step_aside(node).await?;
         }
-        self.commit_removal(node, &evidence, members).await?;
+        self.commit_removal(node, requester, &evidence, members).await?;
         Ok(local_data)
     }
 
@@ -253,13 +255,14 @@ impl Connection<'_> {
     async fn commit_removal(
         self,
         node: &NodeRecord,
+        requester: &str,
         evidence: &str,
         members: Vec<NodeId>,
     ) -> Result<(), ConsensusError> {
         // A manager of version 0.4 reports no version of its files, and cannot decode the conditional command.
         let is_upgraded = self.inspect().await?.files_version.is_some();
         // The record comes first, because a node that has removed itself cannot commit anything.
-        let action = format!("an operator is removing {} from the cluster", node.name);
+        let action = format!("{requester} is removing {} from the cluster", node.name);
         let step = IrreversibleStep::new(StepKind::NodeRemoved, &node.name, &action, evidence);
         self.propose(step.command()).await?;
         if !is_upgraded {
@@ -293,7 +296,9 @@ impl AdminClient {
     /// [`ConsensusError::Setup`] if the node cannot be spared, and [`ConsensusError::Rejected`] for the primary's node
     /// and the last node.
     pub async fn remove(&self, node: &NodeRecord, data_loss: DataLoss) -> Result<LocalData, ConsensusError> {
-        Connection::Client(self).remove(node, data_loss, COMMAND_TIMEOUT).await
+        Connection::Client(self)
+            .remove(node, OPERATOR, data_loss, COMMAND_TIMEOUT)
+            .await
     }
 
     /// Waits until another node has all files, so that the active node does not hand over before it can leave.
@@ -313,8 +318,21 @@ impl Consensus {
     /// # Errors
     /// The same as [`AdminClient::remove`].
     pub async fn remove_node(&self, node: &NodeRecord, timeout: Duration) -> Result<(), ConsensusError> {
+        self.remove_node_for(OPERATOR, node, timeout).await
+    }
+
+    /// Removes a node like [`Self::remove_node`], and names `requester` in the history.
+    ///
+    /// # Errors
+    /// The same as [`AdminClient::remove`].
+    pub async fn remove_node_for(
+        &self,
+        requester: &str,
+        node: &NodeRecord,
+        timeout: Duration,
+    ) -> Result<(), ConsensusError> {
         Connection::Member(self)
-            .remove(node, DataLoss::Refuse, timeout)
+            .remove(node, requester, DataLoss::Refuse, timeout)
             .await
             .map(drop)
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use conclave_cluster_state::{ClusterState, Command, NodeId, Proposal, RequestId, Response};
+use conclave_cluster_state::{ClusterState, Command, Interest, NodeId, Proposal, RequestId, Response};
 use conclave_runtime::clock;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -15,9 +15,13 @@ use crate::{Consensus, ConsensusError};
 /// Reads and changes the cluster state. [`Consensus`] documents the methods.
 pub trait StateLog: Send + Sync + 'static {
     fn me(&self) -> NodeId;
-    fn state(&self) -> watch::Receiver<Arc<ClusterState>>;
+    fn subscribe(&self, interest: Interest) -> watch::Receiver<Arc<ClusterState>>;
     fn linearizable(&self) -> BoxFuture<'_, Result<Arc<ClusterState>, ConsensusError>>;
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Response, ConsensusError>>;
+
+    fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
+        self.subscribe(Interest::Cluster)
+    }
 
     /// Returns whether this node keeps entries that the cluster has lost. Its files may belong to those entries.
     fn keeps_lost_entries(&self) -> bool {
@@ -32,8 +36,8 @@ impl StateLog for Consensus {
         Consensus::me(self)
     }
 
-    fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
-        Consensus::state(self)
+    fn subscribe(&self, interest: Interest) -> watch::Receiver<Arc<ClusterState>> {
+        Consensus::subscribe(self, interest)
     }
 
     fn linearizable(&self) -> BoxFuture<'_, Result<Arc<ClusterState>, ConsensusError>> {
@@ -92,7 +96,7 @@ impl StateLog for InMemoryStateLog {
         self.me
     }
 
-    fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
+    fn subscribe(&self, _interest: Interest) -> watch::Receiver<Arc<ClusterState>> {
         self.state.subscribe()
     }
 

@@ -12,18 +12,15 @@ use conclave_cluster_state::{ClusterState, Response};
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use tokio::sync::watch;
 
 use crate::offload::Offload;
 use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore};
+use crate::subscriptions::{StatePublisher, Subscriptions};
 use crate::timings::DurationStats;
 use crate::types::{Group, LogId, SnapshotMeta, StoredMembership};
 
 /// The openraft handle for this state machine.
 pub(crate) type Raft = openraft::Raft<Group, StateMachine>;
-
-/// Watch channel on which readers receive the latest state.
-pub(crate) type StateReceiver = watch::Receiver<Arc<ClusterState>>;
 
 pub(crate) struct StateMachine {
     state: ClusterState,
@@ -31,7 +28,7 @@ pub(crate) struct StateMachine {
     membership: StoredMembership,
     snapshots: SnapshotStore,
     offload: Offload,
-    published: watch::Sender<Arc<ClusterState>>,
+    publisher: StatePublisher,
     /// Time spent applying entries.
     apply_stats: DurationStats,
 }
@@ -43,21 +40,22 @@ impl StateMachine {
         current: Option<(SnapshotMeta, ClusterState)>,
         offload: Offload,
         apply_stats: DurationStats,
-    ) -> (Self, StateReceiver) {
-        let (published, watcher) = watch::channel(Arc::default());
+    ) -> (Self, Subscriptions) {
+        let publisher = StatePublisher::default();
+        let subscriptions = publisher.subscriptions();
         let mut machine = Self {
             state: ClusterState::default(),
             applied: None,
             membership: StoredMembership::default(),
             snapshots,
             offload,
-            published,
+            publisher,
             apply_stats,
         };
         if let Some((meta, state)) = current {
             machine.reset_to_snapshot(&meta, state);
         }
-        (machine, watcher)
+        (machine, subscriptions)
     }
 
     fn reset_to_snapshot(&mut self, meta: &SnapshotMeta, state: ClusterState) {
@@ -67,8 +65,8 @@ impl StateMachine {
         self.publish();
     }
 
-    fn publish(&self) {
-        self.published.send_replace(Arc::new(self.state.clone()));
+    fn publish(&mut self) {
+        self.publisher.publish(Arc::new(self.state.clone()));
     }
 }
 

@@ -3,12 +3,11 @@
 //! Requests wait through an election, because the client would otherwise just retry. A node that has had no leader for
 //! longer than the timeout fails requests immediately, so that a minority never looks like a slow majority.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_consensus::Consensus;
 use conclave_runtime::{FailureTimeout, Shutdown, Tasks};
-use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Timeout for waiting for a leader. It is longer than an election and shorter than client timeouts (Patroni's default
@@ -20,7 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Tracks how long there has been no leader and computes request deadlines from that. It is cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct LeaderTimeout {
-    leaderless_since: Arc<Mutex<Option<Instant>>>,
+    leaderless_since: watch::Sender<Option<Instant>>,
 }
 
 impl LeaderTimeout {
@@ -42,13 +41,9 @@ impl LeaderTimeout {
                 let now = leadership.borrow_and_update();
                 now.leader.is_some() && now.has_quorum
             };
-            {
-                let mut since = self.leaderless_since.lock();
-                if has_leader {
-                    *since = None;
-                } else {
-                    since.get_or_insert_with(Instant::now);
-                }
+            let before = self.leaderless_since();
+            if has_leader != before.is_none() {
+                self.leaderless_since.send_replace((!has_leader).then(Instant::now));
             }
             if !matches!(shutdown.run_until(leadership.changed()).await, Some(Ok(()))) {
                 return;
@@ -58,7 +53,28 @@ impl LeaderTimeout {
 
     /// Returns the time since which there has been no leader, or `None` if there is one.
     pub(crate) fn leaderless_since(&self) -> Option<Instant> {
-        *self.leaderless_since.lock()
+        *self.leaderless_since.borrow()
+    }
+
+    /// Waits until this node has had no leader for longer than the timeout. If that is already the case, it waits for
+    /// the next loss of a leader.
+    pub(crate) async fn expiry(&self) {
+        let mut leaderless_since = self.leaderless_since.subscribe();
+        loop {
+            let deadline = leaderless_since
+                .borrow_and_update()
+                .map(|since| since + LEADER_TIMEOUT.get());
+            // This value owns the sender, so the channel stays open.
+            let changed = leaderless_since.changed();
+            match deadline.filter(|deadline| *deadline > Instant::now()) {
+                None => drop(changed.await),
+                Some(deadline) => {
+                    if tokio::time::timeout_at(deadline, changed).await.is_err() {
+                        return;
+                    }
+                }
+            }
+        }
     }
 
     /// Returns the time until which a new request waits for a leader.

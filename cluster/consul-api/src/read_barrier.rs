@@ -1,8 +1,7 @@
 //! Batched linearizable reads, which see every write that was acknowledged before them.
 //!
-//! A linearizable read costs the leader one round trip to a majority. Readers that arrive while the maximum number of
-//! rounds is running share the next round. A thousand readers therefore need only a few rounds, and a single reader
-//! does not wait for others.
+//! A linearizable read costs the leader one round trip to a majority. Readers that arrive during a round share the next
+//! one. A thousand readers therefore need only a few rounds, and a single reader does not wait for others.
 
 use conclave_consensus::Consensus;
 use conclave_runtime::Tasks;
@@ -12,9 +11,6 @@ use crate::leader_timeout::LeaderTimeout;
 
 /// Capacity of the queue of readers. Further readers wait to enter the queue.
 const QUEUE_CAPACITY: usize = 4096;
-/// Maximum number of concurrent rounds. It is high enough that a reader need not wait for a round that started earlier,
-/// and low enough that readers share rounds.
-const MAX_CONCURRENT_ROUNDS: usize = 4;
 
 /// Error for a read that no majority confirmed before the timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -30,32 +26,17 @@ pub(crate) struct ReadBarrier {
 impl ReadBarrier {
     pub(crate) fn start(consensus: Consensus, leader_timeout: LeaderTimeout, tasks: &Tasks) -> Self {
         let (queue, mut waiting) = mpsc::channel::<oneshot::Sender<_>>(QUEUE_CAPACITY);
-        let rounds = tasks.clone();
-        let shutdown = tasks.shutdown();
-        tasks.spawn_event_loop("read barrier", async move {
-            let permits = std::sync::Arc::new(tokio::sync::Semaphore::new(MAX_CONCURRENT_ROUNDS));
-            loop {
-                let next = async {
-                    let permit = std::sync::Arc::clone(&permits).acquire_owned().await.ok()?;
-                    let mut batch = Vec::new();
-                    let count = waiting.recv_many(&mut batch, QUEUE_CAPACITY).await;
-                    (count > 0).then_some((permit, batch))
-                };
-                let Some(Some((permit, batch))) = shutdown.run_until(next).await else {
-                    return;
-                };
-                let consensus = consensus.clone();
-                let leader_timeout = leader_timeout.clone();
-                rounds.spawn("read round", async move {
-                    let confirmed = confirm(&consensus, &leader_timeout).await;
-                    drop(permit);
-                    for reader in batch {
-                        // Sending fails if the reader's client has disconnected.
-                        let _already_gone = reader.send(confirmed);
-                    }
-                });
+        let serving = async move {
+            let mut batch = Vec::new();
+            while waiting.recv_many(&mut batch, QUEUE_CAPACITY).await > 0 {
+                let confirmed = confirm(&consensus, &leader_timeout).await;
+                for reader in batch.drain(..) {
+                    // Sending fails if the reader's client has disconnected.
+                    let _already_gone = reader.send(confirmed);
+                }
             }
-        });
+        };
+        tasks.spawn_event_loop("read barrier", tasks.until_shutdown(serving));
         Self { queue }
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use conclave_cluster_state::NodeId;
+use conclave_cluster_state::{Interest, NodeId};
 use conclave_consensus::Consensus;
 use conclave_net::{NetError, NodeIdentity};
 use conclave_runtime::{Live, Tasks};
@@ -12,12 +12,13 @@ use conclave_status_api::StatusCollector;
 use conclave_telemetry::metrics::register_sampler;
 use prometheus::Registry;
 
-use crate::consul::{self, AccessControl, Api};
+use crate::consul::{self, AccessControl, Api, SharedResponses};
 use crate::expiry::{self, ExpiryManager, Renewer};
 use crate::leader_timeout::LeaderTimeout;
 use crate::metrics::Metrics;
 use crate::prober::Prober;
 use crate::read_barrier::ReadBarrier;
+use crate::restart::end_unnoticed_restart;
 use crate::watch::WatchHub;
 
 /// Returns the reason why a member must not be removed, if there is one. It may block.
@@ -62,18 +63,28 @@ impl ConsulApi {
     ) -> Result<(Self, Router), StartError> {
         let hub = WatchHub::default();
         let shutdown = tasks.shutdown();
-        tasks.spawn_event_loop("watch hub", hub.clone().run(consensus.state(), shutdown.clone()));
+        tasks.spawn_event_loop(
+            "watch hub",
+            hub.clone().run(consensus.subscribe(Interest::Consul), shutdown.clone()),
+        );
         let leader_timeout = LeaderTimeout::start(consensus, tasks);
         let barrier = ReadBarrier::start(consensus.clone(), leader_timeout.clone(), tasks);
         let expiry_manager = ExpiryManager::new(consensus.clone());
         expiry_manager.start_job(tasks);
         let prober = Prober::new(consensus.clone(), &options.identity, tasks)?;
         tasks.spawn_event_loop("prober", prober.run(shutdown.clone()));
+        tasks.spawn(
+            "end of restart",
+            tasks.until_shutdown(end_unnoticed_restart(consensus.clone())),
+        );
         let peers = expiry::router(expiry_manager.clone());
         let api = Api {
             consensus: consensus.clone(),
             barrier,
             hub,
+            reads: consul::read_queue(),
+            writes: consul::write_queue(),
+            responses: SharedResponses::default(),
             renewer: Renewer {
                 consensus: consensus.clone(),
                 expiry_manager,
@@ -86,6 +97,7 @@ impl ConsulApi {
             session_ttl_min: options.session_ttl_min,
             removal_check: options.removal_check,
             status: options.status,
+            tasks: tasks.clone(),
             shutdown,
         };
         let api = Arc::new(api);

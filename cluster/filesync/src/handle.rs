@@ -8,10 +8,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::files::{
     Entry, Expected, FileEntry, FilePath, LiveEntry, Manifest, Modified, PreviousVersion, Step,
 };
+use conclave_cluster_state::{ClusterState, Interest};
 use conclave_consensus::SharedStateLog;
 use conclave_net::{NodeIdentity, ServerTls, serve};
 use conclave_proto::files::contents_server::ContentsServer;
@@ -476,7 +476,7 @@ impl FileSync {
 
     /// Waits until this node's manifest has reached a version that is known to be committed.
     async fn wait_applied(&self, version: u64) -> Result<(), FileSyncError> {
-        let mut state = self.consensus.state();
+        let mut state = self.consensus.subscribe(Interest::Files);
         let applied = state.wait_for(|state| state.files().version() >= version);
         match self.tasks.shutdown().run_until(applied).await {
             Some(Ok(_)) => Ok(()),

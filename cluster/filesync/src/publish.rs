@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use conclave_cluster_state::Interest;
 use conclave_cluster_state::files::{Entry, Expected, FilePath, FilesRejection, LinkTarget, Step};
 use conclave_consensus::SharedStateLog;
 use conclave_runtime::Tasks;
@@ -153,7 +154,7 @@ impl Publisher {
     /// A follower learns of the change only after the commit, and until then the reconciler would revert the edit.
     /// There is no timeout, because the reconciler does not modify the paths meanwhile.
     async fn wait_applied(&self, version: u64) -> Result<(), FileSyncError> {
-        let mut state = self.consensus.state();
+        let mut state = self.consensus.subscribe(Interest::Files);
         let applied = state.wait_for(|state| state.files().version() >= version);
         match self.tasks.shutdown().run_until(applied).await {
             Some(Ok(_)) => Ok(()),

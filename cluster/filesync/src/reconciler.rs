@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_cluster_state::Interest;
 use conclave_cluster_state::files::{ContentHash, FilePath, LiveEntry, Manifest, Origin};
 use conclave_consensus::SharedStateLog;
 use conclave_runtime::{Backoff, Retry, Shutdown, Tasks};
@@ -123,7 +124,7 @@ impl Reconciler {
     async fn reconcile_loop(&mut self, shutdown: &Shutdown, backoff: &mut Backoff) -> Result<(), FileSyncError> {
         let mut tree = self.open().await?;
         let started = Instant::now();
-        let mut state = self.consensus.state();
+        let mut state = self.consensus.subscribe(Interest::Files);
         let mut arrived = self.fetcher.arrived();
         loop {
             let mut retry = None;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use conclave_cluster_state::{ClusterState, NodeId};
+use conclave_cluster_state::{ClusterState, Interest, NodeId};
 use conclave_consensus::{Consensus, Leadership};
 use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
 use conclave_runtime::{Shutdown, Tasks, clock};
@@ -74,7 +74,7 @@ impl ClusterEventFeed {
         let publisher = EventPublisher {
             feed: self.clone(),
             consensus: consensus.clone(),
-            state: consensus.state(),
+            state: consensus.subscribe(Interest::Catalog),
             leadership: consensus.leadership(),
             previous_state: Arc::clone(&consensus.state().borrow()),
             // The first events describe the current leader and voters.

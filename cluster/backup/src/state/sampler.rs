@@ -4,9 +4,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::database::Lsn;
 use conclave_cluster_state::settings::{DATABASE_TOKEN, is_backup_status};
+use conclave_cluster_state::{ClusterState, Interest};
 use conclave_consensus::{Consensus, ConsensusError};
 use conclave_filesync::FileSync;
 use imbl::ordmap::DiffItem;
@@ -135,7 +135,7 @@ pub(super) async fn run(
     mut flush_target: watch::Receiver<Lsn>,
     mut is_stopping: watch::Receiver<bool>,
 ) -> Result<Infallible, BackupError> {
-    let mut local = consensus.state();
+    let mut local = consensus.subscribe(Interest::Everything);
     let mut last = None::<(Position, Arc<ClusterState>)>;
     loop {
         let before = database.position().await?;

@@ -259,7 +259,10 @@ async fn a_backup_in_cold_storage_is_neither_restored_nor_kept_in_place_of_a_rea
         store.can_list = true;
     }
     let claim = format!("{prefix}/7/owner.json");
-    mock.store.lock().objects.insert(claim, r#"{"owner": "cluster"}"#.into());
+    mock.store
+        .lock()
+        .objects
+        .insert(claim, r#"{"owner": "cluster"}"#.into());
     let contents = repository.contents("7").await.unwrap();
     assert_eq!(Vec::from_iter(contents.inventory.backups.keys()), [ids[0]]);
     assert!(contents.unusable[ids[1]].to_string().contains("cold storage"));

@@ -163,6 +163,14 @@ pub enum ConsulCommand {
     },
     /// Replaces all keys with those from a snapshot.
     Restore(Vec<KvWrite>),
+    /// Keeps a member's `serfHealth` passing while the member is down, until it returns or the restart is ended.
+    BeginRestart {
+        node: String,
+    },
+    /// Makes a member's `serfHealth` show its liveness again.
+    EndRestart {
+        node: String,
+    },
 }
 
 /// One row of a transaction's response.

@@ -14,10 +14,12 @@ mod checks;
 mod command;
 mod delays;
 mod kv;
+mod liveness;
 mod services;
 mod sessions;
 #[cfg(test)]
 mod tests;
+mod tokens;
 mod value;
 
 use std::sync::Arc;
@@ -32,8 +34,10 @@ pub use command::{
 };
 pub use delays::{LockDelay, LockDelays};
 pub use kv::{Kv, KvEntry};
+pub use liveness::Liveness;
 pub use services::{CatalogNode, NodeSpec, Service, ServiceAddress, ServiceEntry, ServiceSpec, Services};
 pub use sessions::{Behavior, Session, SessionId, Sessions, Ttl};
+pub use tokens::{ALL_SERVICES, NamedToken, TokenScope};
 pub use value::Value;
 
 use crate::{NodeId, NodeRecord};
@@ -70,6 +74,18 @@ impl ConsulState {
         &self.services
     }
 
+    /// Returns the index of the last change that a query can see.
+    pub fn index(&self) -> u64 {
+        self.kv.index().max(self.sessions.index()).max(self.services.index())
+    }
+
+    /// Returns whether two versions of the state have the same sessions, lock-delays and catalog.
+    pub(crate) fn has_same_catalog(&self, other: &Self) -> bool {
+        self.sessions.index() == other.sessions.index()
+            && self.services.index() == other.services.index()
+            && self.delays.entries() == other.delays.entries()
+    }
+
     /// Applies the command at Raft log index `index`.
     ///
     /// # Errors
@@ -99,6 +115,8 @@ impl ConsulState {
                 self.invalidate_sessions_of_check(index, became_critical);
             }
             ConsulCommand::Restore(entries) => self.apply_restore(index, entries),
+            ConsulCommand::BeginRestart { node } => self.begin_restart(index, &node),
+            ConsulCommand::EndRestart { node } => self.end_restart(index, &node),
         }
         Ok(ConsulResponse::Done)
     }
@@ -306,7 +324,7 @@ impl ConsulState {
             name: "Serf Health Status".into(),
             notes: String::new(),
             status: Some(CheckStatus::Passing),
-            output: "Agent alive and reachable".into(),
+            output: Liveness::Alive.output().into(),
             service_id: None,
             definition: CheckDefinition::default(),
         };
@@ -315,16 +333,6 @@ impl ConsulState {
 
     pub(crate) fn member_left(&mut self, index: u64, name: &str) {
         self.remove_node(index, name);
-    }
-
-    pub(crate) fn set_member_liveness(&mut self, index: u64, name: &str, alive: bool) {
-        let (status, output) = if alive {
-            (CheckStatus::Passing, "Agent alive and reachable")
-        } else {
-            (CheckStatus::Critical, "Agent not live or unreachable")
-        };
-        self.services
-            .update_check(index, name, SERF_HEALTH, status, output.into());
     }
 }
 

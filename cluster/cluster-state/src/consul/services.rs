@@ -5,6 +5,7 @@
 //! only the blocking queries that it affects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -146,9 +147,32 @@ impl Services {
         &self.by_name
     }
 
+    /// Returns the entries whose names equal `name` if case is ignored, as it is in Consul's queries.
+    fn entries_named(&self, name: &str) -> impl Iterator<Item = &Arc<ServiceEntry>> + use<'_> {
+        let begins_a_name = |start: &String| {
+            let mut following = self
+                .by_name
+                .range::<_, str>((Bound::Included(start.as_str()), Bound::Unbounded));
+            following
+                .next()
+                .is_some_and(|(next, _)| next.starts_with(start.as_str()))
+        };
+        let mut spellings = vec![String::new()];
+        for letter in name.chars() {
+            let cases = BTreeSet::from([letter.to_ascii_uppercase(), letter.to_ascii_lowercase()]);
+            let longer = spellings
+                .iter()
+                .flat_map(|start| cases.iter().map(move |case| format!("{start}{case}")));
+            spellings = longer.filter(begins_a_name).collect();
+        }
+        spellings
+            .into_iter()
+            .filter_map(|spelling| self.by_name.get(spelling.as_str()))
+    }
+
     /// Returns the instances of a service, with their nodes.
-    pub fn instances(&self, name: &str) -> impl Iterator<Item = (&Arc<CatalogNode>, &Arc<Service>)> {
-        let pairs = self.by_name.get(name).into_iter().flat_map(|entry| &entry.instances);
+    pub fn instances(&self, name: &str) -> impl Iterator<Item = (&Arc<CatalogNode>, &Arc<Service>)> + use<'_> {
+        let pairs = self.entries_named(name).flat_map(|entry| &entry.instances);
         pairs.filter_map(|(node, id)| {
             let node = self.nodes.get(node)?;
             Some((node, node.services.get(id)?))
@@ -170,9 +194,17 @@ impl Services {
         self.checks_index
     }
 
-    /// Returns the index for a query of one service.
+    /// Returns the index of the last change to the catalog.
+    pub fn index(&self) -> u64 {
+        self.nodes_index.max(self.services_index).max(self.checks_index)
+    }
+
+    /// Returns the index for a query of one service. It includes the latest removal of any service, which may have had
+    /// another spelling of this name.
     pub fn index_of_service(&self, name: &str) -> u64 {
-        self.by_name.get(name).map_or(self.gone_index, |entry| entry.index)
+        self.entries_named(name)
+            .map(|entry| entry.index)
+            .fold(self.gone_index, u64::max)
     }
 
     /// Returns the index for a query of one node.

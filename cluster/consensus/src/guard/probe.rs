@@ -81,7 +81,7 @@ impl Consensus {
             term: saved_term.max(metrics.vote.leader_id.term),
             last: log.last_log_id().map(log_id_to_proto),
             committed: log.committed().map(log_id_to_proto),
-            term_skips: term_skips::recorded(&self.state.borrow()),
+            term_skips: term_skips::recorded(&self.latest_state()),
             is_admitted: self.guard.is_admitted(),
             is_leader: self.leadership.borrow().is_leader,
             is_sole_voter: voters == [self.me.0],

@@ -302,7 +302,7 @@ impl Prober {
         };
         if let Some(data_dir) = self.data_dir.clone() {
             let me = self.consensus.me;
-            let state = self.consensus.state.borrow().clone();
+            let state = self.consensus.latest_state();
             let name = state
                 .nodes()
                 .get(&me)

@@ -65,7 +65,7 @@ impl Work for SkipRecorder {
         if self.checked_term == Some(term) || !Protection::SkipRecords.is_enabled() {
             return Ok(Round::Done);
         }
-        let stored = self.consensus.state.borrow().setting_or_default(&RAFT_TERM_SKIPS);
+        let stored = self.consensus.latest_state().setting_or_default(&RAFT_TERM_SKIPS);
         let mut skips = stored.clone();
         for first in self.consensus.guard.log.committed_term_skips(MIN_SKIP) {
             skips.insert((first.leader_id.term, first.index));

@@ -1,13 +1,18 @@
 //! Access control (docs/reference/consul.md#access).
 //!
-//! A single token grants all access. Without it, information that the cluster status shows anyway is public, lists of
-//! keys, sessions and services are empty, and all other requests are rejected. The token is derived from the member
-//! keys, so every node knows it, it is not stored, and it changes when the keys are rotated. A connection that is
-//! authenticated as a node of this cluster needs no token.
+//! The management token grants all access. It is derived from the member keys, so every node knows it, it is not
+//! stored, and it changes when the keys are rotated. A connection that is authenticated as a node of this cluster needs
+//! no token. A named token is stored as a hash, and is limited to its scope. Without a token, information that the
+//! cluster status shows anyway is public, lists of keys, sessions and services are empty, and all other requests are
+//! rejected.
 
-use conclave_cluster_state::settings::CONSUL_ACL;
+use std::sync::Arc;
+
+use conclave_cluster_state::consul::{NamedToken, TokenScope};
+use conclave_cluster_state::settings::{CONSUL_ACL, CONSUL_TOKEN};
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_net::{MemberKeys, NodeIdentity, PeerIdentity, sha256_hex};
+use sha2::{Digest, Sha256};
 
 use super::error::ApiError;
 
@@ -15,7 +20,18 @@ const DISABLED: &str = "disabled";
 /// Consul's anonymous token.
 const ANONYMOUS: &str = "anonymous";
 
-/// Returns the Consul API token of the cluster that `identity` belongs to.
+/// Creates the secret of a named token, and the record to store. The secret begins with the name.
+pub fn new_named_token(name: &str, scope: TokenScope) -> (String, NamedToken) {
+    let secret = format!("{name}.{}", uuid::Uuid::new_v4().simple());
+    let token = NamedToken {
+        hash: sha256_hex(secret.as_bytes()),
+        created_at: conclave_runtime::clock::now(),
+        scope,
+    };
+    (secret, token)
+}
+
+/// Returns the management token of the cluster that `identity` belongs to.
 pub fn token(identity: &NodeIdentity) -> String {
     tokens(&identity.member_keys).remove(0)
 }
@@ -38,6 +54,49 @@ fn token_from(secret: &str) -> String {
     uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()
 }
 
+/// The sender of a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Caller {
+    Anonymous,
+    Named(Arc<NamedCaller>),
+    /// The caller has the management token, is a node, or needs no token because the checks are disabled.
+    Management,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct NamedCaller {
+    pub(super) name: String,
+    pub(super) token: NamedToken,
+}
+
+impl Caller {
+    /// Returns whether the caller may use an endpoint. The scope of a named token is checked later.
+    pub(super) fn has(&self, required: RequiredAccess) -> bool {
+        match (required, self) {
+            (RequiredAccess::Public | RequiredAccess::Filtered, _) | (_, Self::Management) => true,
+            (RequiredAccess::Scoped, Self::Named(_)) => true,
+            (RequiredAccess::Scoped, Self::Anonymous) | (RequiredAccess::Management, _) => false,
+        }
+    }
+
+    /// Returns whether the caller's token was revoked after its request arrived.
+    pub(super) fn is_revoked(&self, state: &ClusterState) -> bool {
+        matches!(self, Self::Named(named) if stored_token(state, &named.name).as_ref() != Some(&named.token))
+    }
+}
+
+/// Returns a named token. One that cannot be decoded grants nothing, and the status reports it.
+fn stored_token(state: &ClusterState, name: &str) -> Option<NamedToken> {
+    state.setting(&CONSUL_TOKEN.of(name)).ok().flatten()
+}
+
+fn find_named_token(state: &ClusterState, secret: &str) -> Option<NamedCaller> {
+    let (name, _) = secret.split_once('.')?;
+    let token = stored_token(state, name).filter(|token| token.hash == sha256_hex(secret.as_bytes()))?;
+    let name = name.to_owned();
+    Some(NamedCaller { name, token })
+}
+
 /// Authorizes requests.
 #[derive(Clone)]
 pub(crate) struct AccessControl {
@@ -50,10 +109,12 @@ pub(crate) struct AccessControl {
 pub(super) enum RequiredAccess {
     /// The endpoint needs no token.
     Public,
-    /// The endpoint returns empty lists without a token.
+    /// The endpoint returns only what the caller may see.
     Filtered,
-    /// The endpoint requires the token.
-    Token,
+    /// The endpoint requires a token whose scope includes the data.
+    Scoped,
+    /// The endpoint requires the management token.
+    Management,
 }
 
 impl AccessControl {
@@ -66,31 +127,35 @@ impl AccessControl {
         state.setting_or_default(&CONSUL_ACL) != DISABLED
     }
 
-    /// Returns whether the caller has full access. Fails if the caller presents an unknown token.
+    /// Identifies the caller. Fails if the caller presents an unknown token.
     pub(super) fn authorize(
         &self,
         state: &ClusterState,
         token: Option<&str>,
         peer: Option<&PeerIdentity>,
-    ) -> Result<bool, ApiError> {
+    ) -> Result<Caller, ApiError> {
         if !self.is_enforced(state) {
-            return Ok(true);
+            return Ok(Caller::Management);
         }
+        let is_member = |peer: &PeerIdentity| {
+            peer.cluster_id == self.cluster_id && state.nodes().contains_key(&NodeId(peer.node_id))
+        };
         match token {
-            Some(ANONYMOUS) => Ok(false),
-            Some(token) if self.is_valid(token) => Ok(true),
-            Some(_) => Err(ApiError::UnknownToken),
-            None => Ok(peer.is_some_and(|peer| {
-                peer.cluster_id == self.cluster_id && state.nodes().contains_key(&NodeId(peer.node_id))
-            })),
+            None if peer.is_some_and(is_member) => Ok(Caller::Management),
+            None | Some(ANONYMOUS) => Ok(Caller::Anonymous),
+            Some(token) => match find_named_token(state, token) {
+                Some(named) => Ok(Caller::Named(Arc::new(named))),
+                None if self.is_valid(token) => Ok(Caller::Management),
+                None => Err(ApiError::UnknownToken),
+            },
         }
     }
 
     /// Checks a token. It compares hashes so that the timing reveals nothing about the valid token.
     fn is_valid(&self, presented: &str) -> bool {
-        let presented = sha256_hex(presented.as_bytes());
+        let presented = Sha256::digest(presented);
         let mut valid = tokens(&self.keys).into_iter();
-        valid.any(|token| sha256_hex(token.as_bytes()) == presented)
+        valid.any(|token| Sha256::digest(token) == presented)
     }
 
     /// Returns the current token, for a caller that is already authorized.
@@ -121,16 +186,22 @@ mod tests {
         assert!(access.token().parse::<uuid::Uuid>().is_ok());
         assert!(matches!(
             access.authorize(&state, Some(&access.token()), None),
-            Ok(true)
+            Ok(Caller::Management)
         ));
-        assert!(matches!(access.authorize(&state, None, None), Ok(false)));
-        assert!(matches!(access.authorize(&state, Some("anonymous"), None), Ok(false)));
+        assert!(matches!(access.authorize(&state, None, None), Ok(Caller::Anonymous)));
+        assert!(matches!(
+            access.authorize(&state, Some("anonymous"), None),
+            Ok(Caller::Anonymous)
+        ));
         let other = access.authorize(&state, Some("6ff1c4f8-1bf4-4b7c-9f3e-6a4d1a0d6d50"), None);
         assert!(matches!(other, Err(ApiError::UnknownToken)));
         let non_member = PeerIdentity {
             cluster_id: "c".into(),
             node_id: 9,
         };
-        assert!(matches!(access.authorize(&state, None, Some(&non_member)), Ok(false)));
+        assert!(matches!(
+            access.authorize(&state, None, Some(&non_member)),
+            Ok(Caller::Anonymous)
+        ));
     }
 }

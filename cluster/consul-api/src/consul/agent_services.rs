@@ -2,7 +2,9 @@
 //!
 //! They are stored in the replicated catalog under this node's name, so they survive a restart of the process.
 
-use conclave_cluster_state::consul::{CheckDefinition, CheckSpec, CheckStatus, ConsulCommand, Registration};
+use conclave_cluster_state::consul::{
+    CONSUL_SERVICE, CheckDefinition, CheckSpec, CheckStatus, ConsulCommand, Registration,
+};
 use http::StatusCode;
 use serde_json::{Map, Value, json};
 
@@ -12,6 +14,7 @@ use super::fields::{Fields, object};
 use super::health::worst_status;
 use super::request::ApiRequest;
 use super::response::ApiResponse;
+use super::view::View;
 use super::{Api, registration, rows};
 
 /// Prefix of the ID of the check that maintenance mode adds to a service. The service ID follows it.
@@ -23,15 +26,17 @@ const DEFAULT_MAINTENANCE_REASON: &str =
 
 pub(super) async fn list(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     reject_filter(request)?;
-    let state = api.visible_state(request).await;
-    let node = state.services().node(&api.node_name());
-    let services = node.into_iter().flat_map(|node| node.services.iter());
-    // The built-in `consul` service is omitted, because no client registered it.
-    let registered = services.filter(|(id, _)| &***id != conclave_cluster_state::consul::CONSUL_SERVICE);
-    let services_by_id: Map<_, _> = registered
-        .map(|(id, service)| (id.to_string(), agent_service_row(service)))
-        .collect();
-    request.json(&services_by_id)
+    api.read_own_node(request, |request, view| {
+        let node = view.node(&request.own_node);
+        let services = node.iter().flat_map(|node| node.services.iter());
+        // The built-in `consul` service is omitted, because no client registered it.
+        let registered = services.filter(|(id, _)| &***id != CONSUL_SERVICE);
+        let services_by_id: Map<_, _> = registered
+            .map(|(id, service)| (id.to_string(), agent_service_row(service)))
+            .collect();
+        request.json(&services_by_id)
+    })
+    .await
 }
 
 /// Formats a service for the agent endpoints, without the fields that only the catalog has.
@@ -47,9 +52,14 @@ fn agent_service_row(service: &conclave_cluster_state::consul::Service) -> Value
 }
 
 pub(super) async fn get_service(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    let state = api.visible_state(request).await;
-    let node = state.services().node(&api.node_name());
-    let service = node.and_then(|node| node.services.get(request.path_suffix.as_str()));
+    api.read_own_node(request, render_service).await
+}
+
+fn render_service(request: &ApiRequest, view: &View<'_>) -> Result<ApiResponse, ApiError> {
+    let node = view.node(&request.own_node);
+    let service = node
+        .as_ref()
+        .and_then(|node| node.services.get(request.path_suffix.as_str()));
     let unknown = || ApiError::NotFound(format!("unknown service ID: {}", request.path_suffix));
     let mut row = agent_service_row(service.ok_or_else(unknown)?);
     let hash = conclave_net::sha256_hex(row.to_string().as_bytes());
@@ -66,23 +76,24 @@ pub(super) async fn register(api: &Api, request: &ApiRequest) -> Result<ApiRespo
     let service = registration::agent_service(&fields)?;
     let checks = registration::service_checks(&fields, &service)?;
     let registration = Registration {
-        node: api.node_name(),
+        node: request.own_node.clone(),
         facts: None,
         service: Some(service),
         checks,
         replace_checks: request.has("replace-existing-checks"),
     };
-    api.propose(ConsulCommand::Register(Box::new(registration))).await?;
+    api.propose(request, ConsulCommand::Register(Box::new(registration)))
+        .await?;
     Ok(ApiResponse::empty())
 }
 
 pub(super) async fn deregister(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     let command = ConsulCommand::Deregister {
-        node: api.node_name(),
+        node: api.holder_of_service(request, &request.path_suffix).await?,
         service: Some(request.path_suffix.clone()),
         check: None,
     };
-    api.propose(command).await?;
+    api.propose(request, command).await?;
     Ok(ApiResponse::empty())
 }
 
@@ -90,9 +101,8 @@ pub(super) async fn maintenance(api: &Api, request: &ApiRequest) -> Result<ApiRe
     if request.path_suffix.is_empty() {
         return Err(ApiError::BadRequest("Missing service ID".into()));
     }
-    api.barrier.wait().await?;
-    let state = api.state();
-    let node = state.consul().services().node(&api.node_name()).cloned();
+    let holder = api.holder_of_service(request, &request.path_suffix).await?;
+    let node = api.state().consul().services().node(&holder).cloned();
     if !node.is_some_and(|node| node.services.contains_key(request.path_suffix.as_str())) {
         return Err(ApiError::NotFound(format!(
             "No service registered with ID {:?}",
@@ -102,6 +112,7 @@ pub(super) async fn maintenance(api: &Api, request: &ApiRequest) -> Result<ApiRe
     set_maintenance(
         api,
         request,
+        holder,
         format!("{SERVICE_MAINTENANCE_PREFIX}{}", request.path_suffix),
         Some(request.path_suffix.clone()),
     )
@@ -109,12 +120,13 @@ pub(super) async fn maintenance(api: &Api, request: &ApiRequest) -> Result<ApiRe
 }
 
 pub(super) async fn node_maintenance(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    set_maintenance(api, request, NODE_MAINTENANCE.into(), None).await
+    set_maintenance(api, request, request.own_node.clone(), NODE_MAINTENANCE.into(), None).await
 }
 
 async fn set_maintenance(
     api: &Api,
     request: &ApiRequest,
+    node: String,
     id: String,
     service_id: Option<String>,
 ) -> Result<ApiResponse, ApiError> {
@@ -125,7 +137,6 @@ async fn set_maintenance(
             .bool_param("enable")
             .ok_or_else(|| ApiError::BadRequest("Invalid value for enable".into()))?,
     };
-    let node = api.node_name();
     let command = if enable {
         let reason = request
             .value("reason")
@@ -159,7 +170,7 @@ async fn set_maintenance(
             check: Some(id),
         }
     };
-    api.propose(command).await?;
+    api.propose(request, command).await?;
     Ok(ApiResponse::empty())
 }
 
@@ -171,15 +182,14 @@ fn status_code(status: CheckStatus) -> StatusCode {
     }
 }
 
-async fn health_rows(
-    api: &Api,
+fn health_rows(
     request: &ApiRequest,
+    view: &View<'_>,
     is_selected: impl Fn(&conclave_cluster_state::consul::Service) -> bool,
 ) -> Vec<(CheckStatus, Value)> {
-    let state = api.visible_state(request).await;
-    let node = state.services().node(&api.node_name());
+    let node = view.node(&request.own_node);
     let services = node
-        .into_iter()
+        .iter()
         .flat_map(|node| node.services.values().map(move |service| (node, service)));
     services
         .filter(|(_, service)| is_selected(service))
@@ -210,7 +220,11 @@ fn health_response(request: &ApiRequest, status: &str, body: &Value) -> Result<A
 }
 
 pub(super) async fn health_by_id(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    let rows = health_rows(api, request, |service| service.spec.id == request.path_suffix).await;
+    api.read_own_node(request, render_health_by_id).await
+}
+
+fn render_health_by_id(request: &ApiRequest, view: &View<'_>) -> Result<ApiResponse, ApiError> {
+    let rows = health_rows(request, view, |service| service.spec.id == request.path_suffix);
     let Some((status, row)) = rows.into_iter().next() else {
         let reason = format!("ServiceId {} not found", request.path_suffix);
         let body = json!({"AggregatedStatus": "critical", "Service": null, "Checks": null});
@@ -224,7 +238,11 @@ pub(super) async fn health_by_id(api: &Api, request: &ApiRequest) -> Result<ApiR
 }
 
 pub(super) async fn health_by_name(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    let rows = health_rows(api, request, |service| service.spec.name == request.path_suffix).await;
+    api.read_own_node(request, render_health_by_name).await
+}
+
+fn render_health_by_name(request: &ApiRequest, view: &View<'_>) -> Result<ApiResponse, ApiError> {
+    let rows = health_rows(request, view, |service| service.spec.name == request.path_suffix);
     let Some(status) = rows.iter().map(|(status, _)| *status).max() else {
         let reason = format!("ServiceName {} Not Found", request.path_suffix);
         return Ok(health_response(request, &reason, &json!([]))?

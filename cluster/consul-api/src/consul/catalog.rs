@@ -34,58 +34,37 @@ pub(super) fn has_meta(request: &ApiRequest, node: &CatalogNode) -> bool {
 
 pub(super) async fn nodes(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     reject_filter(request)?;
-    api.read(
-        request,
-        Topic::Nodes,
-        |state| state.services().nodes_index(),
-        |state| {
-            let nodes = state.services().nodes().values();
-            let entries: Vec<_> = nodes
-                .filter(|node| has_meta(request, node))
-                .map(|node| rows::node(node))
-                .collect();
-            request.json(&entries)
-        },
-    )
+    api.read(request, Topic::Nodes, |request, view| {
+        let nodes = view.nodes().filter(|node| has_meta(request, node));
+        request.json(&Vec::from_iter(nodes.map(|node| rows::node(&node))))
+    })
     .await
 }
 
 pub(super) async fn services(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     reject_filter(request)?;
-    api.read(
-        request,
-        Topic::Services,
-        |state| state.services().services_index(),
-        |state| {
-            let mut tags: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-            for node in state.services().nodes().values().filter(|node| has_meta(request, node)) {
-                for service in node.services.values() {
-                    let service_tags = tags.entry(&service.spec.name).or_default();
-                    service_tags.extend(service.spec.tags.iter().map(String::as_str));
-                }
-            }
-            request.json(&tags)
-        },
-    )
+    api.read(request, Topic::Services, |request, view| {
+        let nodes: Vec<_> = view.nodes().filter(|node| has_meta(request, node)).collect();
+        let mut tags: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for service in nodes.iter().flat_map(|node| node.services.values()) {
+            let service_tags = tags.entry(&service.spec.name).or_default();
+            service_tags.extend(service.spec.tags.iter().map(String::as_str));
+        }
+        request.json(&tags)
+    })
     .await
 }
 
 pub(super) async fn service(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     reject_filter(request)?;
-    let name = request.path_suffix.as_str();
-    api.read(
-        request,
-        Topic::Service(name.to_owned()),
-        |state| state.services().index_of_service(name),
-        |state| {
-            let instances = state.services().instances(name);
-            let entries: Vec<_> = instances
-                .filter(|(node, service)| has_meta(request, node) && has_tags(request, &service.spec.tags))
-                .map(|(node, service)| rows::catalog_service(node, service))
-                .collect();
-            request.json(&entries)
-        },
-    )
+    api.read(request, Topic::service(&request.path_suffix), |request, view| {
+        let entries: Vec<_> = view
+            .instances(&request.path_suffix)
+            .filter(|(node, service)| has_meta(request, node) && has_tags(request, &service.spec.tags))
+            .map(|(node, service)| rows::catalog_service(node, service))
+            .collect();
+        request.json(&entries)
+    })
     .await
 }
 
@@ -98,22 +77,16 @@ pub(super) fn has_tags(request: &ApiRequest, tags: &[String]) -> bool {
 
 pub(super) async fn node(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     reject_filter(request)?;
-    let name = request.path_suffix.as_str();
-    api.read(
-        request,
-        Topic::Node(name.to_owned()),
-        |state| state.services().index_of_node(name),
-        |state| {
-            let Some(node) = state.services().node(name) else {
-                return request.json(&Value::Null);
-            };
-            let services = node.services.iter();
-            let services: Map<_, _> = services
-                .map(|(id, service)| (id.to_string(), rows::service(service)))
-                .collect();
-            request.json(&json!({"Node": rows::node(node), "Services": services}))
-        },
-    )
+    api.read(request, Topic::Node(request.path_suffix.clone()), |request, view| {
+        let Some(node) = view.node(&request.path_suffix) else {
+            return request.json(&Value::Null);
+        };
+        let services = node.services.iter();
+        let services: Map<_, _> = services
+            .map(|(id, service)| (id.to_string(), rows::service(service)))
+            .collect();
+        request.json(&json!({"Node": rows::node(&node), "Services": services}))
+    })
     .await
 }
 
@@ -149,7 +122,8 @@ pub(super) async fn register(api: &Api, request: &ApiRequest) -> Result<ApiRespo
         checks,
         replace_checks: false,
     };
-    api.propose(ConsulCommand::Register(Box::new(registration))).await?;
+    api.propose(request, ConsulCommand::Register(Box::new(registration)))
+        .await?;
     request.json(&true)
 }
 
@@ -174,6 +148,6 @@ pub(super) async fn deregister(api: &Api, request: &ApiRequest) -> Result<ApiRes
         service: non_empty(fields.string("ServiceID")?),
         check: non_empty(fields.string("CheckID")?),
     };
-    api.propose(command).await?;
+    api.propose(request, command).await?;
     request.json(&true)
 }

@@ -4,17 +4,19 @@ use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
+use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
 
-use super::access::RequiredAccess;
+use super::access::Caller;
 use super::error::ApiError;
-use super::request::{ApiRequest, parse_query, peer, token};
+use super::request::{ApiRequest, parse_query, token};
 use super::response::ApiResponse;
 use super::routes::{Endpoint, RouteMatch, find_route};
 use super::{
     Api, DATACENTER, acl, agent, agent_checks, agent_services, catalog, health, kv, operator, session, snapshot,
     status, txn,
 };
+use crate::watch::Topic;
 
 /// Timeout for the body of a request, which may be a snapshot of 1 GiB.
 const BODY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
@@ -61,26 +63,27 @@ async fn api_response(
     request: Request,
     path_suffix: &str,
 ) -> Result<Response, ApiError> {
-    let request_peer = peer(&request).cloned();
-    let query = {
-        let (parts, body) = request.into_parts();
-        let query = parse_query(&parts)?;
-        (Request::from_parts(parts, body), query)
-    };
-    let (request, query) = query;
-    let authorized = api
-        .access
-        .authorize(&api.state(), token(request.headers(), &query), request_peer.as_ref())?;
-    if !authorized && endpoint.required_access() == RequiredAccess::Token {
+    let (parts, body) = request.into_parts();
+    let query = parse_query(&parts)?;
+    let caller = identify(api, &parts, &query).await?;
+    if !caller.has(endpoint.required_access()) {
         return Err(ApiError::PermissionDenied);
     }
+    let request = Request::from_parts(parts, body);
     // A snapshot is held in memory, so a node reads one at a time.
     let is_busy = |_| ApiError::Failed("another snapshot is being restored: retry later".into());
     let _only_restore = match endpoint {
         Endpoint::SnapshotRestore => Some(api.snapshot_restore.try_lock().map_err(is_busy)?),
         _ => None,
     };
-    let reading = ApiRequest::read(request, path_suffix, query, authorized, endpoint.max_body_bytes());
+    let reading = ApiRequest::read(
+        request,
+        path_suffix,
+        query,
+        caller,
+        api.node_name(),
+        endpoint.max_body_bytes(),
+    );
     let api_request = tokio::time::timeout(BODY_TIMEOUT, reading).await;
     let api_request = api_request.map_err(|_| ApiError::BadRequest("timed out reading the request body".into()))??;
     if api_request
@@ -89,8 +92,27 @@ async fn api_response(
     {
         return Err(ApiError::OtherDatacenter);
     }
-    let api_response = dispatch(api, endpoint, &api_request).await?;
-    Ok(api_response.into_response(api_request.accepts_gzip()))
+    let change = operator::member_change(api, endpoint, &api_request);
+    let mut response = match dispatch(api, endpoint, &api_request).await {
+        Ok(response) => response.compressed_for(&api_request).into_response(),
+        Err(error) => error.into_response(),
+    };
+    if let Some(change) = change {
+        response.extensions_mut().insert(change);
+    }
+    Ok(response)
+}
+
+async fn identify(api: &Api, parts: &Parts, query: &[(String, String)]) -> Result<Caller, ApiError> {
+    let authorize = || {
+        api.access
+            .authorize(&api.state(), token(&parts.headers, query), parts.extensions.get())
+    };
+    match authorize() {
+        // The token may have been created through another node a moment ago.
+        Err(ApiError::UnknownToken) if api.barrier.wait().await.is_ok() => authorize(),
+        outcome => outcome,
+    }
 }
 
 async fn dispatch(api: &Api, endpoint: Endpoint, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
@@ -149,6 +171,9 @@ async fn dispatch(api: &Api, endpoint: Endpoint, request: &ApiRequest) -> Result
         Endpoint::TokenSelf => acl::token_self(api, request),
         Endpoint::Acl => acl::reject(),
         // Clients probe these endpoints. The features are not supported, so the lists are empty.
-        Endpoint::EmptyList => Ok(request.json(&[(); 0])?.with_header("x-consul-index", "1")),
+        Endpoint::EmptyList => {
+            api.read(request, Topic::Nothing, |request, _| request.json(&[(); 0]))
+                .await
+        }
     }
 }

@@ -5,6 +5,7 @@ use axum::response::{IntoResponse, Response};
 use conclave_cluster_state::consul::ConsulRejection;
 use http::{HeaderValue, StatusCode, header};
 
+use crate::client_queue::QueueFull;
 use crate::read_barrier::NotConfirmed;
 
 /// Maximum body size for a key's value or a registration.
@@ -32,6 +33,8 @@ pub(super) enum ApiError {
     BodyTooLarge(u64, usize),
     #[error("Transaction contains too many operations ({0} > {1})")]
     TxnTooLong(usize, usize),
+    #[error("rate limit exceeded, try again later: too many requests are waiting on this node")]
+    Overloaded(#[from] QueueFull),
     #[error("No path to datacenter")]
     OtherDatacenter,
     #[error("No cluster leader")]
@@ -50,6 +53,7 @@ impl ApiError {
             Self::PermissionDenied | Self::UnknownToken | Self::Forbidden(_) => StatusCode::FORBIDDEN,
             Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::BodyTooLarge(..) | Self::TxnTooLong(..) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Overloaded(_) => StatusCode::TOO_MANY_REQUESTS,
             Self::OtherDatacenter | Self::NoLeader | Self::Rejected(_) | Self::Failed(_) => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }

@@ -1,97 +1,73 @@
 //! `/v1/health/…` (docs/reference/consul.md#catalog-and-health).
 
-use conclave_cluster_state::consul::{CatalogNode, CheckStatus, ConsulState, Service};
+use conclave_cluster_state::consul::{CatalogNode, CheckStatus, Service};
 use serde_json::{Value, json};
 
 use super::catalog::{has_meta, has_tags, reject_filter};
 use super::error::ApiError;
 use super::request::ApiRequest;
 use super::response::ApiResponse;
+use super::view::View;
 use super::{Api, rows};
 use crate::watch::Topic;
 
 pub(super) async fn node_checks(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     reject_filter(request)?;
-    let name = request.path_suffix.as_str();
-    api.read(
-        request,
-        Topic::Node(name.to_owned()),
-        |state| state.services().index_of_node(name),
-        |state| {
-            let node = state.services().node(name);
-            let checks = node
-                .into_iter()
-                .flat_map(|node| node.checks.values().map(|check| rows::check(node, check)));
-            request.json(&checks.collect::<Vec<_>>())
-        },
-    )
+    api.read(request, Topic::Node(request.path_suffix.clone()), |request, view| {
+        let mut entries = Vec::new();
+        if let Some(node) = view.node(&request.path_suffix) {
+            entries.extend(node.checks.values().map(|check| rows::check(&node, check)));
+        }
+        request.json(&entries)
+    })
     .await
 }
 
 pub(super) async fn service_checks(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     reject_filter(request)?;
-    let name = request.path_suffix.as_str();
-    api.read(
-        request,
-        Topic::Service(name.to_owned()),
-        |state| state.services().index_of_service(name),
-        |state| {
-            let mut entries = Vec::new();
-            for (node, service) in state
-                .services()
-                .instances(name)
-                .filter(|(node, _)| has_meta(request, node))
-            {
-                let checks = node
-                    .checks
-                    .values()
-                    .filter(|check| check.service_id.as_deref() == Some(&service.spec.id));
-                entries.extend(checks.map(|check| rows::check(node, check)));
-            }
-            request.json(&entries)
-        },
-    )
+    api.read(request, Topic::service(&request.path_suffix), |request, view| {
+        let mut entries = Vec::new();
+        let instances = view.instances(&request.path_suffix);
+        for (node, service) in instances.filter(|(node, _)| has_meta(request, node)) {
+            let checks = node
+                .checks_of(&service.spec.id)
+                .filter(|check| check.service_id.is_some());
+            entries.extend(checks.map(|check| rows::check(node, check)));
+        }
+        request.json(&entries)
+    })
     .await
 }
 
 pub(super) async fn state(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     reject_filter(request)?;
-    let requested_status: Option<CheckStatus> = request.path_suffix.parse().ok();
-    let any = request.path_suffix == "any";
-    api.read(
-        request,
-        Topic::Checks,
-        |state| state.services().checks_index(),
-        |state| {
-            let mut entries = Vec::new();
-            for node in state.services().nodes().values().filter(|node| has_meta(request, node)) {
-                let checks = node
-                    .checks
-                    .values()
-                    .filter(|check| any || Some(check.status) == requested_status);
-                entries.extend(checks.map(|check| rows::check(node, check)));
-            }
-            request.json(&entries)
-        },
-    )
+    api.read(request, Topic::Checks, |request, view| {
+        let requested_status: Option<CheckStatus> = request.path_suffix.parse().ok();
+        let any = request.path_suffix == "any";
+        let mut entries = Vec::new();
+        for node in view.nodes().filter(|node| has_meta(request, node)) {
+            let checks = node
+                .checks
+                .values()
+                .filter(|check| any || Some(check.status) == requested_status);
+            entries.extend(checks.map(|check| rows::check(&node, check)));
+        }
+        request.json(&entries)
+    })
     .await
 }
 
 pub(super) async fn service(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     reject_filter(request)?;
-    let name = request.path_suffix.as_str();
-    let passing = request.has("passing") && request.bool_param("passing") != Some(false);
-    api.read(
-        request,
-        Topic::Service(name.to_owned()),
-        |state| state.services().index_of_service(name),
-        |state| request.json(&instances(request, state, name, passing)),
-    )
+    api.read(request, Topic::service(&request.path_suffix), |request, view| {
+        request.json(&instances(request, view))
+    })
     .await
 }
 
-fn instances(request: &ApiRequest, state: &ConsulState, name: &str, passing: bool) -> Vec<Value> {
-    let instances = state.services().instances(name);
+fn instances(request: &ApiRequest, view: &View<'_>) -> Vec<Value> {
+    let passing = request.has("passing") && request.bool_param("passing") != Some(false);
+    let instances = view.instances(&request.path_suffix);
     let matching = instances
         .filter(|(node, service)| has_meta(request, node) && has_tags(request, &service.spec.tags))
         .filter(|(node, service)| !passing || worst_status(node, service) == CheckStatus::Passing);

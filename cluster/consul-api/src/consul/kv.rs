@@ -9,6 +9,7 @@ use super::Api;
 use super::error::ApiError;
 use super::request::ApiRequest;
 use super::response::ApiResponse;
+use super::view::View;
 use crate::watch::Topic;
 
 /// A key-value entry in Consul's JSON format.
@@ -40,22 +41,25 @@ impl<'a> KvRow<'a> {
 }
 
 pub(super) async fn get(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
+    let key = request.path_suffix.clone();
     if request.has("keys") {
-        return keys(api, request).await;
+        return api.read(request, Topic::Prefix(key), render_names).await;
     }
     if request.has("recurse") {
-        return list(api, request).await;
+        return api.read(request, Topic::Prefix(key), render_entries).await;
     }
-    let key = request.path_suffix.as_str();
     if key.is_empty() {
         return Err(ApiError::BadRequest("Missing key name".into()));
     }
-    // Lists are empty without a token. A single key is rejected instead, because the response would reveal whether it
-    // exists.
-    if !request.authorized {
+    // Lists omit the keys of others. A single key is rejected instead, because 404 would say that it does not exist.
+    if !request.caller.has_key(&key) {
         return Err(ApiError::PermissionDenied);
     }
-    let render = |state: &conclave_cluster_state::consul::ConsulState| match state.kv().get(key) {
+    api.read(request, Topic::Key(key), render_entry).await
+}
+
+fn render_entry(request: &ApiRequest, view: &View<'_>) -> Result<ApiResponse, ApiError> {
+    match view.entry(&request.path_suffix) {
         None => Ok(ApiResponse::not_found()),
         Some(entry) if request.has("raw") => {
             let raw = ApiResponse::with_content_type("text/plain; charset=utf-8", entry.value.bytes().to_vec());
@@ -64,40 +68,24 @@ pub(super) async fn get(api: &Api, request: &ApiRequest) -> Result<ApiResponse, 
                 .with_header("content-security-policy", "sandbox"))
         }
         Some(entry) => request.json(&[KvRow::new(entry, true)]),
-    };
-    let topic = Topic::Key(key.to_owned());
-    api.read(request, topic, |state| state.kv().index_of_key(key), render)
-        .await
+    }
 }
 
-async fn list(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    let prefix = request.path_suffix.as_str();
-    let topic = Topic::Prefix(prefix.to_owned());
-    let index = |state: &conclave_cluster_state::consul::ConsulState| state.kv().index_of_prefix(prefix);
-    api.read(request, topic, index, |state| {
-        let rows: Vec<_> = state.kv().list(prefix).map(|entry| KvRow::new(entry, true)).collect();
-        if rows.is_empty() {
-            Ok(ApiResponse::not_found())
-        } else {
-            request.json(&rows)
-        }
-    })
-    .await
+fn render_entries(request: &ApiRequest, view: &View<'_>) -> Result<ApiResponse, ApiError> {
+    let entries = view.entries(&request.path_suffix);
+    let rows: Vec<_> = entries.map(|entry| KvRow::new(entry, true)).collect();
+    if rows.is_empty() {
+        return Ok(ApiResponse::not_found());
+    }
+    request.json(&rows)
 }
 
-async fn keys(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    let prefix = request.path_suffix.as_str();
-    let topic = Topic::Prefix(prefix.to_owned());
-    let index = |state: &conclave_cluster_state::consul::ConsulState| state.kv().index_of_prefix(prefix);
-    api.read(request, topic, index, |state| {
-        let names = state.kv().names(prefix, request.value("separator"));
-        if names.is_empty() {
-            Ok(ApiResponse::not_found())
-        } else {
-            request.json(&names)
-        }
-    })
-    .await
+fn render_names(request: &ApiRequest, view: &View<'_>) -> Result<ApiResponse, ApiError> {
+    let names = view.key_names(&request.path_suffix, request.value("separator"));
+    if names.is_empty() {
+        return Ok(ApiResponse::not_found());
+    }
+    request.json(&names)
 }
 
 /// Rejects a request that has more than one of these mutually exclusive flags.
@@ -167,6 +155,6 @@ pub(super) async fn delete(api: &Api, request: &ApiRequest) -> Result<ApiRespons
 }
 
 async fn propose_op(api: &Api, request: &ApiRequest, operation: KvOp) -> Result<ApiResponse, ApiError> {
-    let response = api.propose(ConsulCommand::Kv(operation)).await?;
+    let response = api.propose(request, ConsulCommand::Kv(operation)).await?;
     request.json(&(response == ConsulResponse::Written(true)))
 }

@@ -15,6 +15,7 @@ mod duration;
 mod error;
 mod fields;
 mod health;
+mod holder;
 mod kv;
 mod operator;
 mod read;
@@ -23,43 +24,57 @@ mod request;
 mod response;
 mod routes;
 mod rows;
+mod scope;
 mod session;
+mod shared_responses;
 mod snapshot;
 mod status;
 mod txn;
+mod view;
+mod write;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::consul::{ConsulCommand, ConsulResponse, ConsulState};
-use conclave_cluster_state::{ClusterState, Command, NodeId, Rejection, Response};
-use conclave_consensus::{Consensus, ConsensusError};
-use conclave_runtime::{Live, Shutdown};
+use conclave_cluster_state::{ClusterState, NodeId};
+use conclave_consensus::Consensus;
+use conclave_runtime::{Live, Shutdown, Tasks};
 use serde_json::Value;
-use tokio::time::Instant;
 
 pub(crate) use access::AccessControl;
-pub use access::token;
+pub use access::{new_named_token, token};
 use error::ApiError;
-use request::ApiRequest;
+pub use operator::MemberChange;
+pub(crate) use shared_responses::SharedResponses;
+pub(crate) use write::write_queue;
 
 use crate::Autopilot;
+use crate::client_queue::ClientQueue;
 use crate::expiry::Renewer;
 use crate::leader_timeout::LeaderTimeout;
-use crate::metrics::{Metrics, WriteKind};
+use crate::metrics::Metrics;
 use crate::read_barrier::ReadBarrier;
 use crate::watch::WatchHub;
 
 /// The name of the cluster's only datacenter, which is Consul's default.
 pub(crate) const DATACENTER: &str = "dc1";
-/// Timeout for committing a write while there is a leader. Consul clients time out earlier, which cancels their writes.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
+/// The number of different large reads that can wait on one node.
+const MAX_WAITING_READS: u32 = 1024;
+
+/// Creates the queue of large reads, which can use half of the cores.
+pub(crate) fn read_queue() -> ClientQueue {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    ClientQueue::new(u32::try_from(cores.div_ceil(2)).unwrap_or(1), MAX_WAITING_READS)
+}
 
 /// The state that all handlers share.
 pub(crate) struct Api {
     pub(crate) consensus: Consensus,
     pub(crate) barrier: ReadBarrier,
     pub(crate) hub: WatchHub,
+    pub(crate) reads: ClientQueue,
+    pub(crate) writes: ClientQueue,
+    pub(crate) responses: SharedResponses,
     pub(crate) renewer: Renewer,
     pub(crate) leader_timeout: LeaderTimeout,
     pub(crate) access: AccessControl,
@@ -68,13 +83,14 @@ pub(crate) struct Api {
     pub(crate) removal_check: Option<crate::RemovalCheck>,
     pub(crate) status: conclave_status_api::StatusCollector,
     pub(crate) snapshot_restore: tokio::sync::Mutex<()>,
+    pub(crate) tasks: Tasks,
     pub(crate) shutdown: Shutdown,
 }
 
 impl Api {
     /// Returns this node's local state, which may be stale.
     fn state(&self) -> Arc<ClusterState> {
-        Arc::clone(&self.consensus.state().borrow())
+        self.consensus.latest_state()
     }
 
     /// Returns the leader if this node is connected to a majority. A leader that is cut off from the majority does not
@@ -95,44 +111,15 @@ impl Api {
             .map_or_else(|| format!("node-{me}"), |node| node.name.clone())
     }
 
-    /// Returns the Consul state for queries about this node. The read is linearizable if there is a leader and falls
-    /// back to the local state otherwise. An unauthorized caller gets an empty state.
-    async fn visible_state(&self, request: &ApiRequest) -> ConsulState {
-        if !request.authorized {
-            return ConsulState::default();
-        }
-        if self.barrier.wait().await.is_err() {
-            tracing::debug!("served from this node's local state because there is no leader");
-        }
-        self.state().consul().clone()
-    }
-
-    async fn propose(&self, command: ConsulCommand) -> Result<ConsulResponse, ApiError> {
-        match self.propose_command(Command::Consul(command)).await? {
-            Response::Consul(response) => Ok(response),
-            other => Err(ApiError::Failed(format!("unexpected response: {other:?}"))),
-        }
-    }
-
-    async fn propose_command(&self, command: Command) -> Result<Response, ApiError> {
-        let started = Instant::now();
-        let timeout = match self.leader_timeout.leaderless_since() {
-            None => WRITE_TIMEOUT,
-            Some(_) => self.leader_timeout.deadline().saturating_duration_since(started),
-        };
-        let kind = WriteKind::from_command(&command);
-        let outcome = self.consensus.propose_within(command, timeout).await;
-        self.metrics.record_proposal(kind, started.elapsed(), outcome.is_ok());
-        outcome.map_err(|error| match error {
-            ConsensusError::Rejected(Rejection::Consul(rejection)) => ApiError::Rejected(rejection),
-            ConsensusError::Rejected(rejection) => ApiError::Failed(rejection.to_string()),
-            ConsensusError::Unavailable(_) if self.leader().is_none() => ApiError::NoLeader,
-            ConsensusError::Unavailable(why) => {
-                tracing::warn!(why, "a write was not committed in time");
-                ApiError::Failed("leadership lost while committing log".into())
-            }
-            other => ApiError::Failed(other.to_string()),
-        })
+    /// Computes a large response on a separate thread, so that small requests and health checks do not wait for it.
+    async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
+        let turn = self.reads.enter(1).await?;
+        self.metrics.record_large_response();
+        let computing = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            work()
+        });
+        computing.await.map_err(|error| ApiError::Failed(error.to_string()))
     }
 
     async fn autopilot(&self) -> Autopilot {

@@ -13,6 +13,7 @@ use super::agent::CONSUL_VERSION;
 use super::error::ApiError;
 use super::request::ApiRequest;
 use super::response::ApiResponse;
+use super::routes::Endpoint;
 use super::{Api, duration};
 
 /// How long the removal of a peer waits until the cluster can spare it.
@@ -20,6 +21,32 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The thresholds that Consul's clients expect in autopilot's configuration.
 const MAX_TRAILING_LOGS: u64 = 250;
 const LAST_CONTACT_THRESHOLD: FailureTimeout = FailureTimeout::from_millis(700);
+
+/// The extension of a response to a request that changed the Raft group or tried to. It is meant for the audit log.
+#[derive(Debug, Clone)]
+pub struct MemberChange {
+    /// The method and the path.
+    pub request: String,
+    /// The name of the node that was to be removed, or to give up the leadership.
+    pub node: String,
+    pub is_removal: bool,
+}
+
+pub(super) fn member_change(api: &Api, endpoint: Endpoint, request: &ApiRequest) -> Option<MemberChange> {
+    match endpoint {
+        Endpoint::RaftRemovePeer => Some(MemberChange {
+            request: "DELETE /v1/operator/raft/peer".to_owned(),
+            node: find_member(api, request).ok()?.name,
+            is_removal: true,
+        }),
+        Endpoint::RaftTransferLeader => Some(MemberChange {
+            request: "POST /v1/operator/raft/transfer-leader".to_owned(),
+            node: request.own_node.clone(),
+            is_removal: false,
+        }),
+        _ => None,
+    }
+}
 
 /// Capitalizes the first letter: `leader` becomes `Leader`.
 pub(super) fn capitalize(word: &str) -> String {
@@ -104,7 +131,8 @@ pub(super) async fn remove_peer(api: &Api, request: &ApiRequest) -> Result<ApiRe
         let verdict = checked.map_err(|error| ApiError::Failed(error.to_string()))?;
         verdict.map_err(ApiError::Failed)?;
     }
-    let removed = api.consensus.remove_node(&node, REMOVAL_TIMEOUT).await;
+    let requester = "a client of the Consul API";
+    let removed = api.consensus.remove_node_for(requester, &node, REMOVAL_TIMEOUT).await;
     removed.map_err(|error| match error {
         ConsensusError::Unavailable(_) if api.leader().is_none() => ApiError::NoLeader,
         other => ApiError::Failed(other.to_string()),

@@ -5,9 +5,11 @@ use std::time::Duration;
 use conclave_cluster_state::consul::ConsulState;
 use tokio::time::Instant;
 
+use super::access::Caller;
 use super::error::ApiError;
 use super::request::ApiRequest;
 use super::response::ApiResponse;
+use super::view::View;
 use super::{Api, duration};
 use crate::watch::Topic;
 
@@ -16,6 +18,12 @@ const MAX_WAIT: Duration = Duration::from_secs(600);
 /// A wait is extended by up to this fraction (1/16) as jitter, so that many blocking queries do not return at the same
 /// time.
 const JITTER_DIVISOR: u32 = 16;
+
+/// The last contact of a node that has never reached a leader. It is Go's longest duration, as in Consul.
+const NEVER: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
+
+/// Builds the response to a query. It cannot capture anything, so equal requests get equal responses.
+pub(super) type Render = fn(&ApiRequest, &View<'_>) -> Result<ApiResponse, ApiError>;
 
 /// The consistency mode of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +37,7 @@ pub(super) enum Consistency {
 }
 
 impl Consistency {
-    fn as_str(self) -> &'static str {
+    pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Default => "leader",
             Self::Consistent => "consistent",
@@ -67,68 +75,149 @@ impl BlockingQuery {
     }
 }
 
-pub(super) fn consistency(request: &ApiRequest) -> Result<Consistency, ApiError> {
-    match (request.has("stale"), request.has("consistent")) {
-        (true, true) => Err(ApiError::BadRequest(
-            "Cannot specify ?stale with ?consistent, conflicting semantics.".into(),
-        )),
-        (true, false) => Ok(Consistency::Stale),
-        (false, true) => Ok(Consistency::Consistent),
-        (false, false) => Ok(Consistency::Default),
-    }
+fn max_staleness(request: &ApiRequest) -> Result<Option<Duration>, ApiError> {
+    let parse = |text: &str| {
+        duration::parse(text).ok_or_else(|| ApiError::BadRequest(format!("Invalid max_stale value {text:?}")))
+    };
+    let limit = request
+        .value("max_stale")
+        .filter(|text| !text.is_empty())
+        .map(parse)
+        .transpose()?;
+    Ok(limit.filter(|limit| !limit.is_zero()))
+}
+
+/// Builds a query's complete response. An anonymous caller does not even see the index change.
+fn evaluate(request: &ApiRequest, topic: &Topic, render: Render, state: &ConsulState) -> Result<ApiResponse, ApiError> {
+    let empty;
+    let state = if request.caller == Caller::Anonymous {
+        empty = ConsulState::default();
+        &empty
+    } else {
+        state
+    };
+    let response = render(request, &View::new(state, &request.caller))?;
+    let response = response.with_header("x-consul-index", &topic.index(state).to_string());
+    Ok(response.compressed_for(request))
 }
 
 impl Api {
-    /// Serves a query of the Consul state. `index` returns the index of the queried data, and `render` builds the
-    /// response.
+    /// Waits until the local state is as recent as the request demands, and returns the mode that applies.
+    pub(super) async fn confirm(&self, request: &ApiRequest) -> Result<Consistency, ApiError> {
+        let limit = max_staleness(request)?;
+        let consistency = match (request.has("stale") || limit.is_some(), request.has("consistent")) {
+            (true, true) => {
+                return Err(ApiError::BadRequest(
+                    "Cannot specify ?stale with ?consistent, conflicting semantics.".into(),
+                ));
+            }
+            (true, false) if limit.is_none_or(|limit| self.last_contact() <= limit) => return Ok(Consistency::Stale),
+            (_, false) => Consistency::Default,
+            (false, true) => Consistency::Consistent,
+        };
+        self.barrier.wait().await?;
+        Ok(consistency)
+    }
+
+    /// Serves a query of the Consul state.
     ///
-    /// A blocking query passes the read barrier only once, at its start. When it is woken, the local state already
-    /// contains the change, and that state was the latest at some point after the query started.
+    /// A blocking query passes the read barrier at its start. When it is woken, the local state already contains the
+    /// change, and that state was the latest at some point after the query started. A node without a leader cannot
+    /// know that nothing has changed, so there the query must pass the barrier again.
     pub(super) async fn read(
         &self,
         request: &ApiRequest,
         topic: Topic,
-        index: impl Fn(&ConsulState) -> u64,
-        render: impl FnOnce(&ConsulState) -> Result<ApiResponse, ApiError>,
+        render: Render,
     ) -> Result<ApiResponse, ApiError> {
-        let consistency = consistency(request)?;
-        let wait = BlockingQuery::from_request(request)?;
+        let blocking = BlockingQuery::from_request(request)?;
         self.metrics.record_query();
-        if consistency != Consistency::Stale {
-            self.barrier.wait().await?;
-        }
-        let empty = ConsulState::default();
-        // Without a token, lists are empty instead of being rejected.
-        let visible = |state: &conclave_cluster_state::ClusterState| -> ConsulState {
-            if request.authorized {
-                state.consul().clone()
-            } else {
-                empty.clone()
+        let mut consistency = self.confirm(request).await?;
+        let mut min_index = self.state().consul().index();
+        if let Some(blocking) = blocking {
+            let is_anonymous = request.caller == Caller::Anonymous;
+            let watched = if is_anonymous { Topic::Nothing } else { topic.clone() };
+            min_index = min_index.max(self.wait_for_change(watched, blocking).await);
+            if self.leader().is_none() {
+                consistency = self.confirm(request).await?;
+                min_index = self.state().consul().index();
             }
-        };
-        // The index is never 0, which a client would take to mean "do not block".
-        let index = |state: &ConsulState| index(state).max(1);
-        let mut waiter = wait.map(|_| self.hub.subscribe(topic));
-        let state = self.consensus.state();
-        let mut current = visible(&state.borrow());
-        if let (Some(wait), Some(waiter)) = (wait, waiter.as_mut()) {
-            let deadline = Instant::now() + wait.timeout;
-            while index(&current) <= wait.index {
-                tokio::select! {
-                    () = waiter.woken() => {}
-                    () = tokio::time::sleep_until(deadline) => break,
-                    () = self.shutdown.requested() => break,
-                }
-                current = visible(&state.borrow());
+            if request.caller.is_revoked(&self.state()) {
+                return Err(ApiError::UnknownToken);
             }
         }
-        let response = render(&current)?.with_header("x-consul-index", &index(&current).to_string());
+        let response = self.respond(request, topic, render, min_index).await?;
         Ok(self.with_consistency_headers(response, consistency))
+    }
+
+    /// Serves a query about this node. It is linearizable if there is a leader, and reads the local state otherwise.
+    pub(super) async fn read_own_node(&self, request: &ApiRequest, render: Render) -> Result<ApiResponse, ApiError> {
+        if request.caller != Caller::Anonymous && self.barrier.wait().await.is_err() {
+            tracing::debug!("served from this node's local state because there is no leader");
+        }
+        let topic = Topic::Node(request.own_node.clone());
+        let response = self
+            .respond(request, topic, render, self.state().consul().index())
+            .await?;
+        // These queries do not block, and a client would take an index to mean that they do.
+        Ok(response.without_header("x-consul-index"))
+    }
+
+    /// Waits until the topic's index exceeds the query's, or the query ends otherwise. Returns the last index seen.
+    async fn wait_for_change(&self, topic: Topic, query: BlockingQuery) -> u64 {
+        let mut waiter = self.hub.subscribe(topic);
+        let deadline = Instant::now() + query.timeout;
+        loop {
+            let index = waiter.index(|| self.state());
+            if index > query.index {
+                return index;
+            }
+            tokio::select! {
+                biased;
+                () = waiter.woken() => {}
+                () = tokio::time::sleep_until(deadline) => return index,
+                () = self.leader_timeout.expiry() => return index,
+                () = self.shutdown.requested() => return index,
+            }
+        }
+    }
+
+    /// Returns a response from a state that has at least `min_index`.
+    async fn respond(
+        &self,
+        request: &ApiRequest,
+        topic: Topic,
+        render: Render,
+        min_index: u64,
+    ) -> Result<ApiResponse, ApiError> {
+        let state = self.state();
+        if request.caller == Caller::Anonymous || !topic.is_large(state.consul()) {
+            return evaluate(request, &topic, render, state.consul());
+        }
+        drop(state);
+        let mut slot = self.responses.slot(request.query_key()).lock_owned().await;
+        if let Some((_, response)) = slot.as_ref().filter(|(index, _)| *index >= min_index) {
+            return Ok(response.clone());
+        }
+        let request = request.clone();
+        let states = self.consensus.state();
+        let compute_and_share = move || {
+            let state = states.borrow().clone();
+            let response = evaluate(&request, &topic, render, state.consul())?;
+            *slot = Some((state.consul().index(), response.clone()));
+            Ok(response)
+        };
+        self.compute(compute_and_share).await?
+    }
+
+    /// Returns the time since this node last heard from a leader.
+    pub(super) fn last_contact(&self) -> Duration {
+        self.consensus.raft_status().last_contact.unwrap_or(NEVER)
     }
 
     pub(super) fn with_consistency_headers(&self, response: ApiResponse, consistency: Consistency) -> ApiResponse {
         let contact = match consistency {
-            Consistency::Stale => self.consensus.raft_status().last_contact.unwrap_or_default(),
+            Consistency::Stale => self.last_contact(),
             Consistency::Default | Consistency::Consistent => Duration::ZERO,
         };
         let has_leader = self.leader().is_some();

@@ -19,7 +19,7 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// (docs/operations/consul-api.md#checks).
 const MIN_DEREGISTER_DELAY: Duration = Duration::from_secs(60);
 /// Kinds of checks that are rejected, because they would run programs on the manager's host or are not implemented.
-const UNSUPPORTED_CHECK_KINDS: [&str; 8] = [
+const UNSUPPORTED_CHECK_KINDS: [&str; 10] = [
     "Script",
     "Args",
     "ScriptArgs",
@@ -28,7 +28,37 @@ const UNSUPPORTED_CHECK_KINDS: [&str; 8] = [
     "AliasNode",
     "AliasService",
     "UDP",
+    "H2PING",
+    "OSService",
 ];
+/// The fields of a service mesh.
+const UNSUPPORTED_SERVICE_FIELDS: [&str; 4] = ["Kind", "Proxy", "Connect", "SocketPath"];
+/// The numbers of results after which a check changes its status. Here, the first result does.
+const THRESHOLD_FIELDS: [&str; 3] = [
+    "SuccessBeforePassing",
+    "FailuresBeforeWarning",
+    "FailuresBeforeCritical",
+];
+/// The fields that would change how a check runs.
+const UNSUPPORTED_CHECK_FIELDS: [&str; 2] = ["DisableRedirects", "TCPUseTLS"];
+
+/// Returns whether a value is what Go clients send for a field that is not set.
+fn is_unset(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(flag) => !flag,
+        Value::Number(number) => number.as_u64() == Some(0),
+        Value::String(text) => text.is_empty() || text == "0s",
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.values().all(is_unset),
+    }
+}
+
+/// Returns the first of these fields that the client has set.
+fn first_set<'a>(fields: &Fields<'_>, names: &[&'a str]) -> Option<&'a str> {
+    let is_set = |name: &&str| fields.get(name).is_some_and(|value| !is_unset(value));
+    names.iter().copied().find(is_set)
+}
 
 fn bad_request(text: impl Into<String>) -> ApiError {
     ApiError::BadRequest(text.into())
@@ -67,6 +97,14 @@ fn service(fields: &Fields<'_>, name_field: &str, missing: &str) -> Result<Servi
     let name = fields.string_or_empty(name_field)?;
     if name.is_empty() {
         return Err(bad_request(missing));
+    }
+    // An empty object requests a sidecar with the default settings.
+    let connect = fields.get("Connect").map(Fields::from_value).transpose()?;
+    let sidecar = connect
+        .and_then(|connect| connect.get("SidecarService"))
+        .map(|_| "Connect");
+    if let Some(field) = first_set(fields, &UNSUPPORTED_SERVICE_FIELDS).or(sidecar) {
+        return Err(bad_request(format!("Invalid service: {field} is not supported")));
     }
     let id = fields.string("ID")?.filter(|id| !id.is_empty());
     let weights = match fields.get("Weights") {
@@ -109,7 +147,7 @@ fn service(fields: &Fields<'_>, name_field: &str, missing: &str) -> Result<Servi
 /// Parses the checks in a service registration. By default, a single check has the ID `service:ID`, and several checks
 /// are numbered.
 pub(super) fn service_checks(fields: &Fields<'_>, service: &ServiceSpec) -> Result<Vec<CheckSpec>, ApiError> {
-    let single_check = fields.get("Check").into_iter();
+    let single_check = fields.get("Check").filter(|check| !is_unset(check)).into_iter();
     let definitions: Vec<&Value> = single_check
         .chain(fields.list("Checks")?.into_iter().flatten())
         .collect();
@@ -123,11 +161,16 @@ pub(super) fn service_checks(fields: &Fields<'_>, service: &ServiceSpec) -> Resu
             false => format!("service:{}:{number}", service.id),
         });
         let name = fields.string("Name")?.filter(|name| !name.is_empty());
+        let spec = check(&fields)?;
+        // Nothing could make such a check pass.
+        if spec.definition.kind == CheckKind::Passive && spec.status.is_none() {
+            return Err(bad_request("Invalid check: TTL, HTTP or TCP is expected"));
+        }
         checks.push(CheckSpec {
             id,
             name: name.unwrap_or_else(|| format!("Service '{}' check", service.name)),
             service_id: Some(service.id.clone()),
-            ..check(&fields)?
+            ..spec
         });
     }
     Ok(checks)
@@ -189,12 +232,25 @@ fn status(fields: &Fields<'_>) -> Result<Option<CheckStatus>, ApiError> {
     }
 }
 
-fn check(fields: &Fields<'_>) -> Result<CheckSpec, ApiError> {
-    if let Some(kind) = UNSUPPORTED_CHECK_KINDS.iter().find(|kind| fields.get(kind).is_some()) {
+fn reject_unsupported_check(fields: &Fields<'_>) -> Result<(), ApiError> {
+    if let Some(kind) = first_set(fields, &UNSUPPORTED_CHECK_KINDS) {
         return Err(bad_request(format!(
             "Invalid check: {kind} checks are disabled on this server; use TTL, HTTP or TCP"
         )));
     }
+    if let Some(field) = first_set(fields, &UNSUPPORTED_CHECK_FIELDS) {
+        return Err(bad_request(format!("Invalid check: {field} is not supported")));
+    }
+    for field in THRESHOLD_FIELDS {
+        if fields.number(field)?.is_some_and(|results| results > 1) {
+            return Err(bad_request(format!("Invalid check: {field} above 1 is not supported")));
+        }
+    }
+    Ok(())
+}
+
+fn check(fields: &Fields<'_>) -> Result<CheckSpec, ApiError> {
+    reject_unsupported_check(fields)?;
     let text = |name: &str| fields.string(name).map(|text| text.filter(|text| !text.is_empty()));
     let kind = if let Some(url) = text("HTTP")? {
         if !url.starts_with("http://") && !url.starts_with("https://") {
@@ -236,6 +292,7 @@ fn check(fields: &Fields<'_>) -> Result<CheckSpec, ApiError> {
         .max(MIN_CHECK_INTERVAL);
     let timeout = fields
         .duration("Timeout")?
+        .filter(|timeout| !timeout.is_zero())
         .unwrap_or(DEFAULT_CHECK_TIMEOUT)
         .max(Duration::from_millis(1));
     let deregister = fields

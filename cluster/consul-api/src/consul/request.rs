@@ -3,25 +3,29 @@
 use axum::body::to_bytes;
 use axum::extract::{Query, Request};
 use bytes::Bytes;
-use conclave_net::PeerIdentity;
 use http::request::Parts;
 use http::{HeaderMap, header};
 use percent_encoding::percent_decode_str;
 
+use super::access::Caller;
 use super::error::ApiError;
 
 /// The header in which Consul clients send their token.
 const TOKEN_HEADER: &str = "x-consul-token";
+/// The parameters that do not affect the content of a response.
+const DELIVERY_PARAMETERS: [&str; 6] = ["index", "wait", "token", "stale", "max_stale", "consistent"];
 
 /// A parsed request to the Consul API.
+#[derive(Clone)]
 pub(super) struct ApiRequest {
     parts: Parts,
     query: Vec<(String, String)>,
     /// The part of the path after the route's prefix. It is percent-decoded once and not normalized.
     pub(super) path_suffix: String,
     pub(super) body: Bytes,
-    /// Whether the caller has the access that the token grants.
-    pub(super) authorized: bool,
+    pub(super) caller: Caller,
+    /// The name of the node that has received the request.
+    pub(super) own_node: String,
 }
 
 /// Parses the query string.
@@ -53,7 +57,8 @@ impl ApiRequest {
         request: Request,
         path_suffix: &str,
         query: Vec<(String, String)>,
-        authorized: bool,
+        caller: Caller,
+        own_node: String,
         limit: usize,
     ) -> Result<Self, ApiError> {
         let (parts, body) = request.into_parts();
@@ -80,8 +85,24 @@ impl ApiRequest {
             query,
             path_suffix,
             body,
-            authorized,
+            caller,
+            own_node,
         })
+    }
+
+    /// Returns a text that is equal for two queries if they get the same response from the same state.
+    pub(super) fn query_key(&self) -> String {
+        let mut parameters = self.query.clone();
+        parameters.retain(|(name, _)| !DELIVERY_PARAMETERS.contains(&name.as_str()));
+        format!(
+            "{:?}",
+            (self.parts.uri.path(), parameters, &self.caller, self.accepts_gzip())
+        )
+    }
+
+    /// Returns the size of the data that the client has sent.
+    pub(super) fn bytes(&self) -> usize {
+        self.path_suffix.len() + self.raw_query().len() + self.body.len()
     }
 
     /// Returns whether the query has this parameter, with any value.
@@ -133,9 +154,4 @@ impl ApiRequest {
                 .any(|coding| coding.split(';').next() == Some("gzip"))
         })
     }
-}
-
-/// Returns the peer that the connection's client certificate authenticated, if any.
-pub(super) fn peer(request: &Request) -> Option<&PeerIdentity> {
-    request.extensions().get::<PeerIdentity>()
 }

@@ -18,7 +18,7 @@ use super::request::ApiRequest;
 const MIN_GZIP_BYTES: usize = 1024;
 
 /// A response of the Consul API.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct ApiResponse {
     status: StatusCode,
     headers: HeaderMap,
@@ -64,11 +64,14 @@ impl ApiResponse {
         self
     }
 
-    /// Builds the HTTP response, with gzip compression if the client accepts it and the body is large enough.
-    pub(super) fn into_response(mut self, accepts_gzip: bool) -> Response {
-        self.headers
-            .insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
-        if accepts_gzip
+    pub(super) fn without_header(mut self, name: &'static str) -> Self {
+        self.headers.remove(name);
+        self
+    }
+
+    /// Compresses the body if the client accepts that, the body is large enough, and it is not compressed yet.
+    pub(super) fn compressed_for(mut self, request: &ApiRequest) -> Self {
+        if request.accepts_gzip()
             && self.body.len() >= MIN_GZIP_BYTES
             && !self.headers.contains_key(header::CONTENT_ENCODING)
             && let Ok(compressed) = gzip(&self.body)
@@ -77,6 +80,12 @@ impl ApiResponse {
                 .insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
             self.body = compressed.into();
         }
+        self
+    }
+
+    pub(super) fn into_response(mut self) -> Response {
+        self.headers
+            .insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
         let mut response = Response::new(Body::from(self.body));
         *response.status_mut() = self.status;
         *response.headers_mut() = self.headers;

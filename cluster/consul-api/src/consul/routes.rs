@@ -107,9 +107,6 @@ impl Endpoint {
             | Self::SessionCreate
             | Self::SessionDestroy
             | Self::SessionRenew
-            | Self::AgentMembership
-            | Self::AgentReload
-            | Self::AgentMaintenance
             | Self::ServiceRegister
             | Self::ServiceDeregister
             | Self::ServiceMaintenance
@@ -120,11 +117,14 @@ impl Endpoint {
             | Self::CheckFail
             | Self::CheckUpdate
             | Self::CatalogRegister
-            | Self::CatalogDeregister
+            | Self::CatalogDeregister => RequiredAccess::Scoped,
+            Self::AgentMembership
+            | Self::AgentReload
+            | Self::AgentMaintenance
             | Self::RaftRemovePeer
             | Self::RaftTransferLeader
             | Self::SnapshotSave
-            | Self::SnapshotRestore => RequiredAccess::Token,
+            | Self::SnapshotRestore => RequiredAccess::Management,
         }
     }
 

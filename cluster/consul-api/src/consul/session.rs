@@ -9,6 +9,7 @@ use super::error::ApiError;
 use super::fields::{Fields, object};
 use super::request::ApiRequest;
 use super::response::ApiResponse;
+use super::view::View;
 use super::{Api, duration};
 use crate::expiry::{Renewal, Timer};
 use crate::watch::Topic;
@@ -50,13 +51,13 @@ fn id(text: &str) -> Result<SessionId, ApiError> {
 
 pub(super) async fn create(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     let body = object(&request.body)?;
-    let new = parse(api, &Fields::new(&body))?;
+    let new = parse(api, request, &Fields::new(&body))?;
     let id = new.id;
-    api.propose(ConsulCommand::CreateSession(new)).await?;
+    api.propose(request, ConsulCommand::CreateSession(new)).await?;
     request.json(&json!({"ID": id}))
 }
 
-fn parse(api: &Api, fields: &Fields<'_>) -> Result<NewSession, ApiError> {
+fn parse(api: &Api, request: &ApiRequest, fields: &Fields<'_>) -> Result<NewSession, ApiError> {
     let behavior = match fields.string_or_empty("Behavior")?.as_str() {
         "" | "release" => Behavior::Release,
         "delete" => Behavior::Delete,
@@ -75,12 +76,12 @@ fn parse(api: &Api, fields: &Fields<'_>) -> Result<NewSession, ApiError> {
         other => Fields::from_value(other)?.string_or_empty("ID"),
     });
     Ok(NewSession {
-        id: SessionId(uuid::Uuid::new_v4()),
+        id: request.caller.new_session_id(),
         name: fields.string_or_empty("Name")?,
         node: fields
             .string("Node")?
             .filter(|node| !node.is_empty())
-            .unwrap_or_else(|| api.node_name()),
+            .unwrap_or_else(|| request.own_node.clone()),
         lock_delay_ns: u64::try_from(lock_delay(fields)?.as_nanos()).unwrap_or(u64::MAX),
         behavior,
         ttl: ttl(api, &fields.string_or_empty("TTL")?)?,
@@ -137,7 +138,7 @@ fn ttl(api: &Api, text: &str) -> Result<Option<Ttl>, ApiError> {
 }
 
 pub(super) async fn destroy(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    api.propose(ConsulCommand::EndSessions(vec![id(&request.path_suffix)?]))
+    api.propose(request, ConsulCommand::EndSessions(vec![id(&request.path_suffix)?]))
         .await?;
     request.json(&true)
 }
@@ -145,6 +146,10 @@ pub(super) async fn destroy(api: &Api, request: &ApiRequest) -> Result<ApiRespon
 pub(super) async fn renew(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     let id = id(&request.path_suffix)?;
     let unknown = || ApiError::NotFound(format!("Session id '{id}' not found"));
+    // The client of a replaced token creates a new session when it is told that its old one is gone.
+    if !request.caller.has_session(id) {
+        return Err(unknown());
+    }
     if api.renewer.renew(&Timer::Session(id)).await? == Renewal::Unknown {
         return Err(unknown());
     }
@@ -161,49 +166,29 @@ pub(super) async fn renew(api: &Api, request: &ApiRequest) -> Result<ApiResponse
 }
 
 pub(super) async fn info(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    let id = id(&request.path_suffix)?;
-    api.read(
-        request,
-        Topic::Session(id),
-        |state| state.sessions().index_of(&id),
-        |state| {
-            let rows: Vec<_> = state
-                .sessions()
-                .get(&id)
-                .map(|session| row(session))
-                .into_iter()
-                .collect();
-            request.json(&rows)
-        },
-    )
+    let topic = Topic::Session(id(&request.path_suffix)?);
+    api.read(request, topic, |request, view| {
+        let session = view.session(id(&request.path_suffix)?);
+        request.json(&Vec::from_iter(session.map(|session| row(session))))
+    })
     .await
 }
 
 pub(super) async fn list(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    select(api, request, |_| true).await
+    api.read(request, Topic::Sessions, |request, view| {
+        request.json(&rows(view, |_| true))
+    })
+    .await
 }
 
 pub(super) async fn list_for_node(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    select(api, request, |session| *session.node == *request.path_suffix).await
+    api.read(request, Topic::Sessions, |request, view| {
+        request.json(&rows(view, |session| *session.node == *request.path_suffix))
+    })
+    .await
 }
 
-async fn select(
-    api: &Api,
-    request: &ApiRequest,
-    is_selected: impl Fn(&Session) -> bool,
-) -> Result<ApiResponse, ApiError> {
-    api.read(
-        request,
-        Topic::Sessions,
-        |state| state.sessions().index(),
-        |state| {
-            let sessions = state.sessions().entries().values();
-            let rows: Vec<_> = sessions
-                .filter(|session| is_selected(session))
-                .map(|session| row(session))
-                .collect();
-            request.json(&rows)
-        },
-    )
-    .await
+fn rows(view: &View<'_>, is_selected: impl Fn(&Session) -> bool) -> Vec<Value> {
+    let selected = view.sessions().filter(|session| is_selected(session));
+    selected.map(|session| row(session)).collect()
 }

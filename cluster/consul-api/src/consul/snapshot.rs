@@ -17,7 +17,6 @@ use sha2::{Digest, Sha256};
 
 use super::Api;
 use super::error::ApiError;
-use super::read::{Consistency, consistency};
 use super::request::ApiRequest;
 use super::response::ApiResponse;
 
@@ -61,16 +60,12 @@ enum InvalidArchive {
 }
 
 pub(super) async fn save(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
-    let consistency = consistency(request)?;
-    if consistency != Consistency::Stale {
-        api.barrier.wait().await?;
-    }
+    let consistency = api.confirm(request).await?;
     let state = api.state();
     let index = state.consul().kv().index().max(1);
-    let packing = tokio::task::spawn_blocking(move || pack(state.consul(), MAX_ARCHIVE_BYTES));
-    let archive = packing
-        .await
-        .map_err(|error| ApiError::Failed(error.to_string()))?
+    let archive = api
+        .compute(move || pack(state.consul(), MAX_ARCHIVE_BYTES))
+        .await?
         .map_err(|error| ApiError::Failed(format!("failed to write snapshot: {error}")))?;
     let response =
         ApiResponse::with_content_type("application/x-gzip", archive).with_header("x-consul-index", &index.to_string());
@@ -82,20 +77,18 @@ pub(super) async fn save(api: &Api, request: &ApiRequest) -> Result<ApiResponse,
 
 pub(super) async fn restore(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     let archive = request.body.clone();
-    let unpacking = tokio::task::spawn_blocking(move || unpack(&archive, MAX_ARCHIVE_BYTES));
-    let entries = unpacking
-        .await
-        .map_err(|error| ApiError::Failed(error.to_string()))?
+    let entries = api
+        .compute(move || unpack(&archive, MAX_ARCHIVE_BYTES))
+        .await?
         .map_err(|invalid| ApiError::Failed(invalid.to_string()))?;
     if entries.iter().map(entry_bytes).sum::<usize>() <= MAX_ATOMIC_BYTES {
-        api.propose(ConsulCommand::Restore(entries)).await?;
+        api.propose(request, ConsulCommand::Restore(entries)).await?;
         return Ok(ApiResponse::empty());
     }
     api.barrier.wait().await?;
     let state = api.state();
-    let planning = tokio::task::spawn_blocking(move || batches(entries, state.consul()));
-    for batch in planning.await.map_err(|error| ApiError::Failed(error.to_string()))? {
-        let failure = match api.propose(ConsulCommand::Txn(batch)).await {
+    for batch in api.compute(move || batches(entries, state.consul())).await? {
+        let failure = match api.propose(request, ConsulCommand::Txn(batch)).await {
             Ok(ConsulResponse::Txn(Ok(_))) => continue,
             Ok(other) => format!("unexpected response: {other:?}"),
             Err(error) => error.to_string(),

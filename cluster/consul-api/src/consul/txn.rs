@@ -1,6 +1,7 @@
 //! `/v1/txn`: atomic transactions on keys (docs/reference/consul.md#transactions).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use conclave_cluster_state::consul::{
     ConsulCommand, ConsulResponse, KvOp, KvWrite, SessionId, TxnError, TxnRow, Value,
@@ -12,9 +13,10 @@ use super::Api;
 use super::error::ApiError;
 use super::fields::Fields;
 use super::kv::KvRow;
-use super::read::{Consistency, consistency};
+use super::read::Consistency;
 use super::request::ApiRequest;
 use super::response::ApiResponse;
+use crate::watch::Topic;
 
 /// Maximum number of operations in a transaction.
 const MAX_OPERATIONS: usize = 64;
@@ -40,9 +42,9 @@ pub(super) async fn put(api: &Api, request: &ApiRequest) -> Result<ApiResponse, 
         return render(request, Err(&errors), None);
     }
     if operations.iter().all(KvOp::is_read) {
-        return read_only(api, request, &operations).await;
+        return read_only(api, request, operations).await;
     }
-    match api.propose(ConsulCommand::Txn(operations)).await? {
+    match api.propose(request, ConsulCommand::Txn(operations)).await? {
         ConsulResponse::Txn(Ok(rows)) => render(request, Ok(&rows), None),
         ConsulResponse::Txn(Err(errors)) => render(request, Err(&errors), None),
         ConsulResponse::Done | ConsulResponse::Written(_) => {
@@ -51,49 +53,76 @@ pub(super) async fn put(api: &Api, request: &ApiRequest) -> Result<ApiResponse, 
     }
 }
 
-async fn read_only(api: &Api, request: &ApiRequest, operations: &[KvOp]) -> Result<ApiResponse, ApiError> {
-    let consistency = consistency(request)?;
-    if consistency != Consistency::Stale {
-        api.barrier.wait().await?;
+async fn read_only(api: &Api, request: &ApiRequest, operations: Vec<KvOp>) -> Result<ApiResponse, ApiError> {
+    if !operations
+        .iter()
+        .all(|operation| request.caller.has_operation(operation))
+    {
+        return Err(ApiError::PermissionDenied);
     }
+    let consistency = api.confirm(request).await?;
     let state = api.state();
-    let outcome = state.consul().read_txn(operations);
-    let index = state.consul().kv().index().max(1);
-    let response = render(request, outcome.as_deref().map_err(Vec::as_slice), Some(index))?;
-    let response = response.with_header("x-consul-index", &index.to_string());
+    let is_stale = consistency == Consistency::Stale;
+    let freshness = Freshness {
+        index: state.consul().kv().index().max(1),
+        last_contact: if is_stale { api.last_contact() } else { Duration::ZERO },
+        has_leader: api.leader().is_some(),
+        consistency,
+    };
+    let is_large = match operations.as_slice() {
+        [KvOp::Get { key }] => Topic::Key(key.to_string()).is_large(state.consul()),
+        _ => true,
+    };
+    let request = request.clone();
+    let run = move || {
+        let outcome = state.consul().read_txn(&operations);
+        let response = render(&request, outcome.as_deref().map_err(Vec::as_slice), Some(freshness))?;
+        Ok::<_, ApiError>(response.compressed_for(&request))
+    };
+    let response = if is_large { api.compute(run).await?? } else { run()? };
+    let response = response.with_header("x-consul-index", &freshness.index.to_string());
     Ok(api.with_consistency_headers(response, consistency))
+}
+
+/// Describes the state that a read-only transaction has seen.
+#[derive(Clone, Copy)]
+struct Freshness {
+    index: u64,
+    last_contact: Duration,
+    has_leader: bool,
+    consistency: Consistency,
 }
 
 /// Responds with 200 and the results, or with 409 and the errors.
 fn render(
     request: &ApiRequest,
     outcome: Result<&[TxnRow], &[TxnError]>,
-    read_index: Option<u64>,
+    freshness: Option<Freshness>,
 ) -> Result<ApiResponse, ApiError> {
-    match outcome {
+    let (status, mut body) = match outcome {
         Ok(rows) => {
             let results: Vec<_> = rows
                 .iter()
                 .map(|row| json!({"KV": KvRow::new(&row.entry, row.with_value)}))
                 .collect();
-            let mut body = json!({"Results": results, "Errors": null});
-            if let (Some(index), Some(fields)) = (read_index, body.as_object_mut()) {
-                fields.insert("Index".into(), index.into());
-                fields.insert("LastContact".into(), 0.into());
-                fields.insert("KnownLeader".into(), true.into());
-                fields.insert("ConsistencyLevel".into(), "leader".into());
-            }
-            request.json(&body)
+            (StatusCode::OK, json!({"Results": results, "Errors": null}))
         }
         Err(errors) => {
             let errors: Vec<_> = errors
                 .iter()
                 .map(|error| json!({"OpIndex": error.operation, "What": error.what}))
                 .collect();
-            let body = json!({"Results": null, "Errors": errors});
-            Ok(request.json(&body)?.with_status(StatusCode::CONFLICT))
+            (StatusCode::CONFLICT, json!({"Results": null, "Errors": errors}))
         }
+    };
+    if let (Some(freshness), Some(fields)) = (freshness, body.as_object_mut()) {
+        let last_contact = u64::try_from(freshness.last_contact.as_nanos()).unwrap_or(u64::MAX);
+        fields.insert("Index".into(), freshness.index.into());
+        fields.insert("LastContact".into(), last_contact.into());
+        fields.insert("KnownLeader".into(), freshness.has_leader.into());
+        fields.insert("ConsistencyLevel".into(), freshness.consistency.as_str().into());
     }
+    Ok(request.json(&body)?.with_status(status))
 }
 
 /// Parses one operation. The inner error fails the transaction, and the outer error fails the entire request.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::consul::{CheckStatus, ConsulCommand, ConsulState};
-use conclave_cluster_state::{ClusterState, Command};
+use conclave_cluster_state::{ClusterState, Command, Interest};
 use conclave_consensus::{Consensus, ConsensusError, Leadership};
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
@@ -124,7 +124,7 @@ impl ExpiryManager {
             .handles_shutdown();
         let work = ExpiryJob {
             manager: self.clone(),
-            state: self.consensus.state(),
+            state: self.consensus.subscribe(Interest::Catalog),
             leadership: self.consensus.leadership(),
             retry_at: None,
         };
@@ -240,6 +240,10 @@ fn commands(state: &ConsulState, expired: &[Timer]) -> Vec<(Vec<Timer>, ConsulCo
             }
             Timer::DeadMember(node) => {
                 let command = ConsulCommand::EndSessionsOfDead { node: node.to_string() };
+                commands.push((vec![timer.clone()], command));
+            }
+            Timer::Restart(node) => {
+                let command = ConsulCommand::EndRestart { node: node.to_string() };
                 commands.push((vec![timer.clone()], command));
             }
             Timer::Deregister(node, id, since) => {

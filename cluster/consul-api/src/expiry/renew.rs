@@ -68,7 +68,9 @@ impl Renewer {
                 node: node.to_string(),
                 id: id.to_string(),
             }),
-            Timer::Delay(_) | Timer::DeadMember(_) | Timer::Deregister(..) => return Some(Renewal::Unknown),
+            Timer::Delay(_) | Timer::DeadMember(_) | Timer::Restart(_) | Timer::Deregister(..) => {
+                return Some(Renewal::Unknown);
+            }
         };
         let mut client = DirectoryClient::new(self.consensus.channel(leader).ok()?);
         let call = client.renew(RenewRequest { what: Some(target) });

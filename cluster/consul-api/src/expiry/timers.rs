@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_cluster_state::consul::{
-    CatalogNode, Check, CheckKind, CheckStatus, ConsulState, LockDelay, SERF_HEALTH, Session, SessionId,
+    CatalogNode, Check, CheckKind, CheckStatus, ConsulState, Liveness, LockDelay, SERF_HEALTH, Session, SessionId,
 };
 use imbl::ordmap::DiffItem;
 
@@ -19,6 +19,8 @@ const SESSION_TTL_MULTIPLIER: u64 = 2;
 /// Time for which a member must be dead before the sessions that depend on its liveness are invalidated. It is longer
 /// than a manager restart.
 const DEAD_MEMBER_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Time for which the services of a member stay in discovery after it has announced a restart.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Delay before retrying an expiry that could not be committed.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -36,6 +38,8 @@ pub(crate) enum Timer {
     Delay(u64),
     /// The grace period of a dead member.
     DeadMember(Arc<str>),
+    /// The grace period of a member that restarts.
+    Restart(Arc<str>),
     /// The time until the service of a critical check is deregistered, by node, check ID and status index. The status
     /// index restarts the timer when a check becomes critical again, even if the leader did not observe the recovery.
     Deregister(Arc<str>, Arc<str>, u64),
@@ -135,7 +139,7 @@ impl Timers {
                 } => (Some(old), Some(new)),
                 DiffItem::Remove(_, check) => (Some(check), None),
             };
-            let kinds: [CheckTimerFn; 3] = [ttl_timer, deregister_timer, dead_timer];
+            let kinds: [CheckTimerFn; 4] = [ttl_timer, deregister_timer, dead_timer, restart_timer];
             for kind in kinds {
                 let before = before.and_then(|check| kind(&node.name, check));
                 let after = after.and_then(|check| kind(&node.name, check));
@@ -245,6 +249,11 @@ fn deregister_timer(node: &Arc<str>, check: &Arc<Check>) -> Option<(Timer, Durat
         let timer = Timer::Deregister(Arc::clone(node), Arc::clone(&check.id), check.status_index);
         (timer, after)
     })
+}
+
+fn restart_timer(node: &Arc<str>, check: &Arc<Check>) -> Option<(Timer, Duration)> {
+    let restarts = matches!(Liveness::of(check), Some(Liveness::Stopping | Liveness::Restarting));
+    restarts.then(|| (Timer::Restart(Arc::clone(node)), RESTART_GRACE_PERIOD))
 }
 
 fn dead_timer(node: &Arc<str>, check: &Arc<Check>) -> Option<(Timer, Duration)> {

@@ -24,6 +24,7 @@ const BUCKETS: [f64; 12] = [
 pub(crate) struct Metrics {
     requests: IntCounter,
     queries: AtomicU64,
+    large_responses: IntCounter,
     failures: IntCounter,
     latency: Histogram,
     all: DurationStats,
@@ -55,17 +56,21 @@ impl WriteKind {
 impl Metrics {
     pub(crate) fn register(registry: &Registry) -> prometheus::Result<Self> {
         let requests = IntCounter::new("conclave_consul_requests_total", "Requests to the Consul API.")?;
+        let help = "Large responses that the Consul API has computed. Requests that share one count once.";
+        let large_responses = IntCounter::new("conclave_consul_large_responses_total", help)?;
         let help = "Raft writes that were rejected or timed out.";
         let failures = IntCounter::new("conclave_proposal_failures_total", help)?;
         let help = "Time from the arrival of a Raft write at this node until its response.";
         let options = HistogramOpts::new("conclave_proposal_seconds", help);
         let latency = Histogram::with_opts(options.buckets(BUCKETS.into()))?;
         registry.register(Box::new(requests.clone()))?;
+        registry.register(Box::new(large_responses.clone()))?;
         registry.register(Box::new(failures.clone()))?;
         registry.register(Box::new(latency.clone()))?;
         Ok(Self {
             requests,
             queries: AtomicU64::new(0),
+            large_responses,
             failures,
             latency,
             all: DurationStats::default(),
@@ -81,6 +86,10 @@ impl Metrics {
 
     pub(crate) fn record_query(&self) {
         self.queries.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_large_response(&self) {
+        self.large_responses.inc();
     }
 
     /// Records the latency of a write, from its arrival at this node until its response.

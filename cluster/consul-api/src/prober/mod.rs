@@ -10,8 +10,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::Command;
 use conclave_cluster_state::consul::{CatalogNode, CheckDefinition, CheckKind, CheckStatus, ConsulCommand};
+use conclave_cluster_state::{Command, Interest};
 use conclave_consensus::Consensus;
 use conclave_net::{NetError, NodeIdentity, ProbeClient};
 use conclave_runtime::{Shutdown, Tasks};
@@ -44,7 +44,7 @@ impl Prober {
     }
 
     pub(crate) async fn run(self, shutdown: Shutdown) {
-        let mut state = self.consensus.state();
+        let mut state = self.consensus.subscribe(Interest::Catalog);
         let mut running: HashMap<Arc<str>, RunningProbe> = HashMap::new();
         let mut previous: Option<Arc<CatalogNode>> = None;
         loop {

@@ -4,18 +4,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_cluster_state::consul::{CheckDefinition, CheckKind, CheckStatus};
-use conclave_net::{NetError, ProbeClient, ProbeTls};
+use conclave_net::{BufferedResponse, NetError, ProbeClient, ProbeTls, resolve_url};
 use conclave_types::mask_url_credentials;
+use http::header::{AUTHORIZATION, COOKIE, HOST, LOCATION};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 /// Maximum number of characters of the response body to keep in the output.
 const MAX_OUTPUT_CHARS: usize = 1024;
+/// Maximum number of redirects that a probe follows, as in Consul.
+const MAX_REDIRECTS: usize = 10;
 
 /// The reason why an HTTP probe got no response.
 #[derive(Debug, thiserror::Error)]
 enum ProbeError {
     #[error("the check is not a valid HTTP request")]
     NotHttp,
+    #[error("stopped after {MAX_REDIRECTS} redirects")]
+    TooManyRedirects,
     #[error(transparent)]
     InvalidRequest(#[from] http::Error),
     #[error(transparent)]
@@ -90,7 +96,7 @@ impl Probe {
             skip_verify: *tls_skip_verify,
             server_name: Some(tls_server_name.clone()).filter(|name| !name.is_empty()),
         };
-        let response = self.client.send(request, &tls, self.timeout).await?;
+        let response = self.send(request, tls).await?;
         let text = String::from_utf8_lossy(&response.body);
         let output: String = text.chars().take(MAX_OUTPUT_CHARS).collect();
         let status = match response.status {
@@ -103,4 +109,36 @@ impl Probe {
             format!("HTTP {method} {url}: {} Output: {output}", response.status),
         ))
     }
+
+    /// Sends a request and follows its redirects, all within the check's timeout.
+    async fn send(&self, mut request: http::Request<Bytes>, mut tls: ProbeTls) -> Result<BufferedResponse, ProbeError> {
+        let started = Instant::now();
+        for _ in 0..=MAX_REDIRECTS {
+            let timeout = self.timeout.saturating_sub(started.elapsed());
+            let response = self.client.send(request.clone(), &tls, timeout).await?;
+            let Some(target) = redirect_target(request.uri(), &response) else {
+                return Ok(response);
+            };
+            // The check's credentials and names are meant for its own host.
+            if target.host() != request.uri().host() {
+                tls.server_name = None;
+                for name in [AUTHORIZATION, COOKIE, HOST] {
+                    request.headers_mut().remove(name);
+                }
+            }
+            if matches!(response.status, 301..=303) && request.method() != http::Method::HEAD {
+                *request.method_mut() = http::Method::GET;
+                request.body_mut().clear();
+            }
+            *request.uri_mut() = target;
+        }
+        Err(ProbeError::TooManyRedirects)
+    }
+}
+
+fn redirect_target(current: &http::Uri, response: &BufferedResponse) -> Option<http::Uri> {
+    let is_redirect = matches!(response.status, 301..=303 | 307 | 308);
+    let location = response.headers.get(LOCATION).filter(|_| is_redirect)?.to_str().ok()?;
+    let target = resolve_url(&current.to_string().as_str().into(), location)?;
+    target.expose().parse().ok()
 }

@@ -4,7 +4,8 @@
 //! to their difference, and the topics that differ are notified. A write wakes only the watchers of its key and of that
 //! key's prefixes, regardless of how many other watchers there are.
 
-mod topics;
+mod subscribers;
+mod topic;
 
 use std::sync::Arc;
 
@@ -14,8 +15,8 @@ use conclave_runtime::Shutdown;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-pub(crate) use topics::Topic;
-use topics::Topics;
+use subscribers::{SharedIndex, Topics};
+pub(crate) use topic::Topic;
 
 /// The registry of waiters. It is cheap to clone.
 #[derive(Clone, Default)]
@@ -27,7 +28,7 @@ pub(crate) struct WatchHub {
 pub(crate) struct Waiter {
     hub: WatchHub,
     topic: Topic,
-    woken: watch::Receiver<()>,
+    woken: watch::Receiver<SharedIndex>,
 }
 
 impl WatchHub {
@@ -70,7 +71,13 @@ impl WatchHub {
 }
 
 impl Waiter {
-    /// Waits until the topic has changed since the previous call.
+    /// Returns the topic's index. If it is already outdated, [`Self::woken`] is about to return.
+    pub(crate) fn index(&mut self, latest_state: impl FnOnce() -> Arc<ClusterState>) -> u64 {
+        let shared = Arc::clone(&self.woken.borrow_and_update());
+        *shared.get_or_init(|| self.topic.index(latest_state().consul()))
+    }
+
+    /// Waits until the topic has changed since the last call of [`Self::index`].
     pub(crate) async fn woken(&mut self) {
         if self.woken.changed().await.is_err() {
             // This cannot happen, because the channel exists as long as it has a waiter.

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use crate::support::{Client, Cluster, Node, TestResponse};
 
 /// Sends a GET request in a background task.
-fn spawn_get(client: &Client, path: String) -> tokio::task::JoinHandle<TestResponse> {
+pub(crate) fn spawn_get(client: &Client, path: String) -> tokio::task::JoinHandle<TestResponse> {
     let client = client.clone();
     tokio::runtime::Handle::current().spawn(async move { client.get(&path).await })
 }
 
-async fn wait_for_watchers(client: &Client, count: u64) {
+pub(crate) async fn wait_for_watchers(client: &Client, count: u64) {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         let text = client.get("/metrics").await.text();
@@ -134,5 +134,98 @@ async fn a_thousand_queries_wake_on_one_write() {
     assert_eq!(other.await.unwrap().status, 200);
     for client in &clients {
         wait_for_watchers(client, 0).await;
+    }
+}
+
+async fn large_responses(client: &Client) -> u64 {
+    let text = client.get("/metrics").await.text();
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix("conclave_consul_large_responses_total "));
+    value.unwrap().parse().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watchers_of_one_large_query_share_its_response() {
+    const WATCHERS: u64 = 40;
+    let cluster = Cluster::single_node().await;
+    let client = cluster.client();
+    for number in 0..8 {
+        assert!(
+            client
+                .write(&format!("/v1/kv/large/{number}"), &"x".repeat(400_000))
+                .await
+        );
+    }
+    let index = client.get("/v1/kv/large/?recurse").await.index();
+    let path = |number| format!("/v1/kv/large/?recurse&index={index}&wait={}s", 60 + number);
+    let watchers: Vec<_> = (0..WATCHERS).map(|number| spawn_get(&client, path(number))).collect();
+    let names = spawn_get(&client, format!("/v1/kv/large/?keys&index={index}"));
+    wait_for_watchers(&client, WATCHERS + 1).await;
+    let before = large_responses(&client).await;
+    assert!(client.write("/v1/kv/large/new", "1").await);
+    for watcher in watchers {
+        assert!(watcher.await.unwrap().text().contains("large/new"));
+    }
+    assert_eq!(names.await.unwrap().json()[8], "large/new");
+    let computed = large_responses(&client).await - before;
+    assert!(computed < WATCHERS / 4, "{computed} responses were computed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_list_includes_every_earlier_write_while_others_read_it() {
+    let cluster = Cluster::single_node().await;
+    let client = cluster.client();
+    assert!(client.write("/v1/kv/large/value", &"x".repeat(100_000)).await);
+    let write_and_read = async |writer: usize| {
+        for number in 0..20 {
+            let key = format!("large/{writer}-{number}");
+            assert!(client.write(&format!("/v1/kv/{key}"), "1").await);
+            let list = client.get("/v1/kv/large/?recurse").await;
+            assert!(list.text().contains(&format!("{key:?}")), "{key} is missing");
+        }
+    };
+    futures::future::join_all((0..6).map(write_and_read)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_that_are_always_empty_block() {
+    let cluster = Cluster::single_node().await;
+    let client = cluster.client();
+    let index = client.get("/v1/event/list").await.index();
+    let _watcher = spawn_get(&client, format!("/v1/event/list?index={index}"));
+    wait_for_watchers(&client, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_quorum_ends_its_blocking_queries_and_admits_its_age() {
+    for keeps_leader in [false, true] {
+        let mut cluster = Cluster::with_nodes(3).await;
+        let survivor = (cluster.leader() + usize::from(!keeps_leader)) % 3;
+        let client = cluster.nodes[survivor].client();
+        assert!(client.write("/v1/kv/lock", "held").await);
+        let index = client.get("/v1/kv/lock").await.index();
+        let modes = ["", "&consistent", "&max_stale=1s", "&stale"];
+        let watchers = modes.map(|mode| spawn_get(&client, format!("/v1/kv/lock?index={index}&wait=10m{mode}")));
+        wait_for_watchers(&client, 4).await;
+        for other in [(survivor + 1) % 3, (survivor + 2) % 3] {
+            cluster.nodes[other].kill();
+        }
+        let [default, consistent, bounded, stale] = watchers;
+        for watcher in [default, consistent, bounded] {
+            assert_eq!(watcher.await.unwrap().text(), "No cluster leader");
+        }
+        let stale = stale.await.unwrap();
+        assert_eq!((stale.status, stale.header("x-consul-knownleader")), (200, "false"));
+        assert!(stale.header("x-consul-lastcontact").parse::<u64>().unwrap() > 1000);
+        assert_eq!(client.get("/v1/kv/lock?max_stale=1s").await.text(), "No cluster leader");
+        assert_eq!(client.get("/v1/kv/lock?max_stale=1h").await.status, 200);
+        let read = client
+            .put("/v1/txn?stale", r#"[{"KV": {"Verb": "get", "Key": "lock"}}]"#)
+            .await;
+        assert_eq!(read.json()["KnownLeader"], false);
+        // A client that repeats its stale query must not spin.
+        let _repeated = spawn_get(&client, format!("/v1/kv/lock?index={index}&stale"));
+        wait_for_watchers(&client, 1).await;
     }
 }

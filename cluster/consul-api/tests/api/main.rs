@@ -5,6 +5,8 @@
 mod blocking;
 mod cluster;
 mod kv;
+mod registrations;
 mod services;
 mod sessions;
 mod support;
+mod tokens;

@@ -356,7 +356,10 @@ fn report() -> Value {
     report.parts.files = conclave_status::example::component(Default::default());
     let mut report = serde_json::json!(report);
     // These nodes have no file service. A node that does not count lost files is not asked to check its files.
-    report["parts"]["files"]["details"].as_object_mut().unwrap().remove("lost");
+    report["parts"]["files"]["details"]
+        .as_object_mut()
+        .unwrap()
+        .remove("lost");
     report["parts"].as_object_mut().unwrap().remove("postgres");
     report
 }

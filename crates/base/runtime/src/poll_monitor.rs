@@ -17,8 +17,9 @@ use crate::RuntimeKind;
 
 /// A poll that takes longer than this is considered slow.
 const SLOW_POLL_THRESHOLD: Duration = Duration::from_millis(20);
-/// Maximum age of the cached CPU wait time at the start of a poll.
-const SCHEDSTAT_MAX_AGE: Duration = Duration::from_millis(5);
+/// Maximum age of the cached CPU wait time at the start of a poll. Waits within this time excuse a slow poll, and a
+/// shorter time costs a system call for most requests.
+const SCHEDSTAT_MAX_AGE: Duration = Duration::from_millis(100);
 
 /// Counts of slow polls since the process started.
 #[derive(Debug, Default)]
@@ -28,6 +29,7 @@ pub struct SlowPolls {
 }
 
 static CONTROL_PLANE: SlowPolls = SlowPolls::new();
+static STATUS_PORT: SlowPolls = SlowPolls::new();
 static SERVICES: SlowPolls = SlowPolls::new();
 
 impl SlowPolls {
@@ -42,6 +44,7 @@ impl SlowPolls {
     pub fn for_runtime(runtime_kind: RuntimeKind) -> &'static Self {
         match runtime_kind {
             RuntimeKind::ControlPlane => &CONTROL_PLANE,
+            RuntimeKind::StatusPort => &STATUS_PORT,
             RuntimeKind::Services => &SERVICES,
         }
     }

@@ -40,6 +40,8 @@ pub struct TaskProgress {
     pub overdue: Option<Duration>,
     /// The number of rounds that have failed since the last success.
     pub failures: u32,
+    /// The number of rounds that an event has started before they were due.
+    pub wakeups: u64,
 }
 
 #[derive(Debug)]
@@ -63,6 +65,7 @@ struct State {
     /// Whether the job waits for a condition, such as the leadership.
     is_suspended: bool,
     failures: Option<Failures>,
+    wakeups: u64,
     /// The callers that wait for a round to start and end. Dropping a sender releases its caller.
     round_waiters: Vec<oneshot::Sender<()>>,
 }
@@ -102,6 +105,7 @@ impl Tracker {
             max_age: self.max_age,
             overdue: failing.or(late).or(blocked),
             failures: state.failures.map_or(0, |failures| failures.count),
+            wakeups: state.wakeups,
         }
     }
 
@@ -137,6 +141,10 @@ impl Tracker {
         if let Some(failures) = &mut self.state().failures {
             failures.are_overdue |= is_overdue;
         }
+    }
+
+    pub(crate) fn record_wakeup(&self) {
+        self.state().wakeups += 1;
     }
 
     pub(crate) fn record_success(&self) {
@@ -192,6 +200,7 @@ impl Registry {
             poll_started: None,
             is_suspended: false,
             failures: None,
+            wakeups: 0,
             round_waiters: Vec::new(),
         };
         let tracker = Arc::new(Tracker {

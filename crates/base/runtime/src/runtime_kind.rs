@@ -1,6 +1,6 @@
 //! Separate Tokio runtimes, so that latency-sensitive work never waits for slow work.
 //!
-//! Each runtime has its own threads. The service threads, and the processes that they start, run at a lower priority
+//! Each runtime has its own threads. Those that serve users, and the processes that they start, run at a lower priority
 //! (`nice` 5), so that an overloaded machine still responds to its cluster.
 
 use std::io;
@@ -9,25 +9,28 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::poll_monitor;
 
-/// The `nice` value of the [`RuntimeKind::Services`] threads.
-const SERVICES_NICE: i32 = 5;
+/// The `nice` value of the threads that serve users.
+const USER_WORK_NICE: i32 = 5;
 
 /// Identifies one of the process's Tokio runtimes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RuntimeKind {
     /// The control-plane runtime: consensus, failure detection, the database and responses to peers.
     ControlPlane,
-    /// The runtime for all user requests.
+    /// The runtime of port 8500. Its clients cannot delay Raft, and its health checks do not wait for the manager.
+    StatusPort,
+    /// The runtime for all other user requests.
     Services,
 }
 
 impl RuntimeKind {
-    pub const ALL: [Self; 2] = [Self::ControlPlane, Self::Services];
+    pub const ALL: [Self; 3] = [Self::ControlPlane, Self::StatusPort, Self::Services];
 
     /// Returns the name of the runtime's threads, which appears in logs and metrics.
     pub fn name(self) -> &'static str {
         match self {
             Self::ControlPlane => "substrate",
+            Self::StatusPort => "status",
             Self::Services => "services",
         }
     }
@@ -42,8 +45,8 @@ impl RuntimeKind {
             .thread_name(self.name())
             .on_thread_start(move || {
                 poll_monitor::monitor_current_thread(self);
-                if self == Self::Services
-                    && let Err(error) = rustix::process::setpriority_process(None, SERVICES_NICE)
+                if self != Self::ControlPlane
+                    && let Err(error) = rustix::process::setpriority_process(None, USER_WORK_NICE)
                 {
                     tracing::warn!(
                         %error,

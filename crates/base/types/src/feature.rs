@@ -53,6 +53,10 @@ pub enum Feature {
     /// A node would not keep the sessions that wait on its standby for a promotion.
     WarmSessions,
 
+    /// A node would reject the named tokens of the Consul API.
+    ConsulTokens,
+    /// A node cannot decode the commands that keep its Consul services in discovery during a restart.
+    ConsulRestarts,
     /// A leader would demote one of an even number of voters, and cannot decode the command that adds a quorum member.
     DataNodes,
     /// A node would not report the server of its external database, so no other server could get a majority.
@@ -82,7 +86,7 @@ impl Feature {
             | Self::TimelineSkips
             | Self::UsedSecretRecords
             | Self::WarmSessions => 5,
-            Self::DataNodes | Self::DatabaseServer => 6,
+            Self::ConsulRestarts | Self::ConsulTokens | Self::DataNodes | Self::DatabaseServer => 6,
         }
     }
 

@@ -11,6 +11,7 @@ mod backlog;
 mod backup;
 mod bootstrap;
 mod condition;
+mod consul_audit;
 mod data_dir;
 mod database;
 pub mod database_identity;

@@ -10,7 +10,7 @@ use conclave_net::NodeIdentity;
 use conclave_runtime::{FailureTimeout, RuntimeKind, Shutdown, StopReport, Tasks};
 use futures::FutureExt;
 use futures::future::{join_all, select_all};
-use tokio::runtime::Handle;
+use tokio::runtime::Runtime;
 
 use crate::listeners::Listeners;
 use crate::preflight::Preflight;
@@ -44,6 +44,21 @@ enum StopCause {
     CriticalFailure,
 }
 
+/// The runtimes beside the control plane's.
+struct UserRuntimes {
+    status_port: Runtime,
+    services: Runtime,
+}
+
+impl UserRuntimes {
+    fn build() -> std::io::Result<Self> {
+        Ok(Self {
+            status_port: RuntimeKind::StatusPort.build_runtime()?,
+            services: RuntimeKind::Services.build_runtime()?,
+        })
+    }
+}
+
 /// Runs the node until it must stop or restart. [`Request`] lists the signals; a second stop signal ends the shutdown
 /// immediately.
 ///
@@ -51,21 +66,13 @@ enum StopCause {
 /// Fails if the node has no identity, a port is in use, or a component cannot start.
 pub fn run(config: NodeConfig, config_file: &Path, program: &Path) -> Result<ExitReason> {
     let control_plane = RuntimeKind::ControlPlane.build_runtime()?;
-    let services = RuntimeKind::Services.build_runtime()?;
+    let runtimes = UserRuntimes::build()?;
     conclave_runtime::set_timeout_scale(config.timeout_scale);
     control_plane.block_on(async {
         // The handlers are installed first, so that a signal during startup does not leave PostgreSQL running.
         let mut signals = Signals::listen()?;
         let signalled = async || signals.next().await;
-        run_until(
-            config,
-            Some(config_file),
-            program,
-            services.handle(),
-            signalled,
-            &mut drop,
-        )
-        .await
+        run_until(config, Some(config_file), program, &runtimes, signalled, &mut drop).await
     })
 }
 
@@ -81,7 +88,7 @@ pub fn run_embedded(
     on_start: &mut dyn FnMut(Vec<Tasks>),
 ) -> Result<ExitReason> {
     let control_plane = RuntimeKind::ControlPlane.build_runtime()?;
-    let services = RuntimeKind::Services.build_runtime()?;
+    let runtimes = UserRuntimes::build()?;
     // Only the first call resolves, because a second stop request would abort the orderly shutdown.
     let mut stop = Some(stop);
     let requested = async || match stop {
@@ -92,14 +99,14 @@ pub fn run_embedded(
         }
         None => std::future::pending().await,
     };
-    control_plane.block_on(run_until(config, None, program, services.handle(), requested, on_start))
+    control_plane.block_on(run_until(config, None, program, &runtimes, requested, on_start))
 }
 
 async fn run_until(
     config: NodeConfig,
     config_file: Option<&Path>,
     program: &Path,
-    services_runtime: &Handle,
+    runtimes: &UserRuntimes,
     mut next_request: impl AsyncFnMut() -> Request,
     on_start: &mut dyn FnMut(Vec<Tasks>),
 ) -> Result<ExitReason> {
@@ -122,10 +129,12 @@ async fn run_until(
         cluster = identity.cluster_id,
         "starting node"
     );
+    let services_runtime = runtimes.services.handle();
     // The groups stop in sequence, so that no task loses the database or the broker while it is still writing.
     let groups = TaskGroups {
         control_plane: Tasks::new("substrate"),
-        consul: Tasks::new("directory"),
+        monitors: Tasks::new("monitors"),
+        status_port: Tasks::on_runtime(runtimes.status_port.handle(), "directory"),
         stores: Tasks::on_runtime(services_runtime, "stores"),
         services: Tasks::on_runtime(services_runtime, "services"),
     };
@@ -170,7 +179,7 @@ async fn run_until(
             flush_archive(&node).await;
         }
         if cause != StopCause::CriticalFailure {
-            node.virtual_ip.withdraw().await;
+            tokio::join!(node.virtual_ip.withdraw(), announce_restart(&node, cause));
             node.gossip.announce_stop().await;
         }
         if let StopCause::Signal(Request::HandOverAndStop | Request::Reload) = cause
@@ -299,6 +308,13 @@ async fn hand_over(node: &RunningNode) -> Result<()> {
         .context("the switchover timed out")?
 }
 
+/// Keeps this node's Consul services in discovery. A stop may be the first half of a restart, so it counts as one.
+async fn announce_restart(node: &RunningNode, cause: StopCause) {
+    if cause != StopCause::Removed {
+        conclave_consul_api::announce_restart(&node.consensus).await;
+    }
+}
+
 async fn flush_archive(node: &RunningNode) {
     if let Some(flush) = node.archive_flush.get()
         && let Err(error) = Box::pin(flush.run()).await
@@ -308,7 +324,11 @@ async fn flush_archive(node: &RunningNode) {
 }
 
 async fn shut_down(node: &RunningNode, groups: &TaskGroups, flushes_archive: bool) {
-    tokio::join!(groups.services.stop(STOP_TIMEOUT), groups.consul.stop(STOP_TIMEOUT));
+    tokio::join!(
+        groups.services.stop(STOP_TIMEOUT),
+        groups.status_port.stop(STOP_TIMEOUT),
+        groups.monitors.stop(STOP_TIMEOUT)
+    );
     if flushes_archive {
         flush_archive(node).await;
     }

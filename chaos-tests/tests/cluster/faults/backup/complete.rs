@@ -236,7 +236,8 @@ async fn point_in_time_restore_includes_files_and_keys_and_retention_prunes_them
     );
 
     deploy(&test).await;
-    let consul = test.consul(1);
+    let token = crate::faults::clients::consul::create_token(&test, "app --key-prefix colour");
+    let consul = test.consul(1).with_token(&token);
     consul.put("colour", "green").await.unwrap();
     wait_archived(&test, 1).await;
     let point = clock::now().to_string();

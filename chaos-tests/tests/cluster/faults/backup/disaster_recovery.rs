@@ -44,6 +44,7 @@ async fn cluster_recovers_from_losing_a_majority_and_then_all_nodes() {
     let test = TestCluster::minimal(3).await;
     write_tenant(&test, 1, "before").await;
     test.consul(1).put("kept", "value").await.unwrap();
+    let app_token = crate::faults::clients::consul::create_token(&test, "app --key-prefix kept");
     let backup = test.dir().join("state.backup");
     let created =
         cluster_command(&test, 2, &["backup", &backup.to_string_lossy()]).unwrap_or_else(|error| test.fail(&error));
@@ -127,7 +128,8 @@ async fn cluster_recovers_from_losing_a_majority_and_then_all_nodes() {
     }
     assert_eq!(node_names(&cluster_command(&test, 1, &["nodes"]).unwrap()), ["node1"]);
     wait_for_steps(&test, 1, "cluster_restored", 1).await;
-    assert_eq!(test.consul(1).entry("kept").await.unwrap()["Value"], "dmFsdWU=");
+    let application = test.consul(1).with_token(&app_token);
+    assert_eq!(application.entry("kept").await.unwrap()["Value"], "dmFsdWU=");
     // Other nodes join the restored cluster in the normal way.
     let token = cluster_command(&test, 1, &["join-token", "create"]).unwrap()["token"]
         .as_str()

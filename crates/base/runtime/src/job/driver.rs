@@ -205,8 +205,8 @@ impl Driver {
             if !min_delay.is_zero() {
                 sleep(min_delay).await;
             }
-            if delay > min_delay {
-                let _woken_or_due = tokio::time::timeout(delay - min_delay, self.work.wake()).await;
+            if delay > min_delay && tokio::time::timeout(delay - min_delay, self.work.wake()).await.is_ok() {
+                self.tracker.record_wakeup();
             }
         };
         tokio::select! {

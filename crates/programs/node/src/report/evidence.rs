@@ -136,6 +136,7 @@ mod tests {
             name,
             since_success: Some(Duration::from_secs(200)),
             failures: 0,
+            wakeups: 0,
             max_age: Some(Duration::from_secs(if is_overdue { 100 } else { 300 })),
             overdue: is_overdue.then_some(Duration::from_secs(200)),
         }

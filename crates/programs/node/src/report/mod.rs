@@ -71,7 +71,7 @@ pub(crate) struct HealthReporter {
     pub(crate) servers: Servers,
     pub(crate) requests: RequestMetrics,
     pub(crate) shedder: Arc<LoadShedder>,
-    pub(crate) task_groups: [Tasks; 4],
+    pub(crate) task_groups: [Tasks; 5],
     pub(crate) memory: Memory,
 }
 

@@ -55,7 +55,7 @@ impl ControlPlane {
         let (consensus, routes) = conclave_consensus::start(options, &tasks.control_plane).await?;
         data_dir::check_address(config, identity, &consensus.state().borrow())?;
 
-        let disk = DiskProbe::start(config.data_dir.clone(), &tasks.consul);
+        let disk = DiskProbe::start(config.data_dir.clone(), &tasks.monitors);
         let (database, login, database_routes) = DatabaseBackend::start(
             &startup.settings,
             identity,
@@ -82,7 +82,7 @@ impl ControlPlane {
 
         let registry = Registry::new();
         let requests = RequestMetrics::register(&registry)?;
-        let status_api = StatusApi::start(&consensus, registry.clone(), &tasks.consul)?;
+        let status_api = StatusApi::start(&consensus, registry.clone(), &tasks.status_port)?;
         let consul_options = ConsulApiOptions {
             removal_check: Some(crate::agent_removal::check(&consensus, &config.data_dir)),
             registry: registry.clone(),
@@ -90,7 +90,7 @@ impl ControlPlane {
             identity: identity.clone(),
             session_ttl_min: startup.settings.live(|config| config.consul.session_ttl_min()),
         };
-        let (consul_api, consul_routes) = ConsulApi::start(consul_options, &consensus, &tasks.consul)?;
+        let (consul_api, consul_routes) = ConsulApi::start(consul_options, &consensus, &tasks.status_port)?;
 
         let peer_tls = ServerTls::for_peers_and_joiners(identity)?;
         let peer_router = routes.merge(database_routes).merge(consul_routes).into_router();

@@ -42,7 +42,7 @@ impl Health {
     /// Starts the probes, the task that reports this node's condition, and the driver of rolling restarts.
     pub(super) fn start(startup: &Startup<'_>, components: &Components) -> Result<Self> {
         let config = startup.config;
-        let consul = &startup.tasks.consul;
+        let tasks = &startup.tasks.monitors;
         let control_plane = &components.control_plane;
         let consensus = &control_plane.consensus;
         let monitors = start_monitors(startup, components);
@@ -53,12 +53,12 @@ impl Health {
             database: control_plane.database.managed().cloned(),
             monitors: monitors.clone(),
         };
-        condition.start(consul);
+        condition.start(tasks);
 
         let admin = AdminClient::new(startup.identity.clone(), &config.node.address, config.ports.peer)?;
         let admin = Arc::new(admin);
         let collector = control_plane.status_api.collector();
-        start_restart_driver(RESTART_TASK, consensus.clone(), collector, Arc::clone(&admin), consul);
+        start_restart_driver(RESTART_TASK, consensus.clone(), collector, Arc::clone(&admin), tasks);
         Ok(Self {
             virtual_ip: virtual_ip::create(monitors.clone()),
             monitors,
@@ -106,7 +106,7 @@ impl Health {
                 &tasks.services,
             ),
             ldap_server_problem: ldap_probe::watch(self.ldap.clone(), &tasks.services),
-            elections: elections::watch(control_plane.consensus.clone(), &tasks.consul),
+            elections: elections::watch(control_plane.consensus.clone(), &tasks.monitors),
             webhooks: options.webhooks,
             servers: Servers {
                 postgres: control_plane
@@ -140,7 +140,7 @@ pub(super) fn start_history(startup: &Startup<'_>, components: &Components) -> R
 }
 
 fn start_monitors(startup: &Startup<'_>, components: &Components) -> Monitors {
-    let consul = &startup.tasks.consul;
+    let tasks = &startup.tasks.monitors;
     let services = &startup.tasks.services;
     let control_plane = &components.control_plane;
     let storage = &components.storage;
@@ -148,8 +148,8 @@ fn start_monitors(startup: &Startup<'_>, components: &Components) -> Monitors {
         .settings
         .live(|config| Duration::from_secs(config.workflows.stuck_after));
     Monitors {
-        store: StoreProbe::start(storage.store.clone(), storage.write_pause.clone(), stuck_after, consul),
-        api: ApiProbe::start(storage.store.clone(), &storage.schema, services, consul),
+        store: StoreProbe::start(storage.store.clone(), storage.write_pause.clone(), stuck_after, tasks),
+        api: ApiProbe::start(storage.store.clone(), &storage.schema, services, tasks),
         disk: control_plane.disk.clone(),
         is_file_port_blocked: file_probe::watch(storage.files.clone(), control_plane.consensus.clone(), services),
         schema: storage.schema.clone(),

@@ -20,15 +20,16 @@ use super::virtual_ip::https_endpoint;
 use super::{Components, Startup};
 use crate::application::Api;
 use crate::report::HealthReporter;
-use crate::{loopback, public_ports};
+use crate::{consul_audit, loopback, public_ports};
 
 /// Serves the status API and the Consul API, and returns the same port for the virtual IP.
 pub(super) fn serve_status(
     startup: &Startup<'_>,
-    control_plane: &ControlPlane,
+    components: &Components,
     listener: TcpListener,
     certificate: Live<Option<PublicCertificate>>,
 ) -> Result<Endpoint> {
+    let control_plane = &components.control_plane;
     let identity = startup.identity;
     let tls = ServerTls::for_users_and_peers(identity)?.with_public_certificate(identity, certificate);
     let origins = startup
@@ -37,9 +38,10 @@ pub(super) fn serve_status(
     let status_router = control_plane
         .status_api
         .port_router(origins, identity.member_keys.clone());
-    let router = status_router.merge(control_plane.consul_api.router());
-    let endpoint = https_endpoint(&startup.tasks.consul, startup.config.ports.status, &tls, &router);
-    serve(&startup.tasks.consul, "status", listener, tls, router);
+    let consul_router = consul_audit::instrument(control_plane.consul_api.router(), components.storage.store.clone());
+    let router = status_router.merge(consul_router);
+    let endpoint = https_endpoint(&startup.tasks.status_port, startup.config.ports.status, &tls, &router);
+    serve(&startup.tasks.status_port, "status", listener, tls, router);
     Ok(endpoint)
 }
 

@@ -52,17 +52,24 @@ pub(crate) struct RunningNode {
 pub(crate) struct TaskGroups {
     /// Consensus, failure detection, the database and peer RPCs. They run on the dedicated control-plane runtime.
     pub(crate) control_plane: Tasks,
-    /// The Consul API and the cluster status. They also run on the control-plane runtime, because clients use them to
-    /// decide which nodes are alive.
-    pub(crate) consul: Tasks,
+    /// The probes and the virtual IP. They also run on the control-plane runtime, because they decide failovers.
+    pub(crate) monitors: Tasks,
+    /// The Consul API and the status API, which have their own runtime.
+    pub(crate) status_port: Tasks,
     /// File replication, backups and messaging, which run on the services runtime.
     pub(crate) stores: Tasks,
     pub(crate) services: Tasks,
 }
 
 impl TaskGroups {
-    pub(crate) fn all(&self) -> [&Tasks; 4] {
-        [&self.control_plane, &self.consul, &self.stores, &self.services]
+    pub(crate) fn all(&self) -> [&Tasks; 5] {
+        [
+            &self.control_plane,
+            &self.monitors,
+            &self.status_port,
+            &self.stores,
+            &self.services,
+        ]
     }
 }
 
@@ -141,12 +148,7 @@ pub(crate) async fn start_node(
         webhooks: health::start_history(&startup, &components)?,
     };
     health.start_reporter(&startup, &components, reporter_options);
-    let status_endpoint = listeners::serve_status(
-        &startup,
-        &components.control_plane,
-        listeners.status,
-        certificate.clone(),
-    )?;
+    let status_endpoint = listeners::serve_status(&startup, &components, listeners.status, certificate.clone())?;
     listeners::serve_redirect(&startup);
 
     let is_embedded = preflight.config_file.is_none();

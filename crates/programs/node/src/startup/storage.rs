@@ -98,7 +98,7 @@ impl Storage {
             write_pause: write_pause.clone(),
             schema: schema.clone(),
         };
-        outages.start(&startup.tasks.consul);
+        outages.start(&startup.tasks.monitors);
 
         let messaging = Messaging::start(config, identity, &store, &secrets, &schema, stores, services);
         let storage = Self {

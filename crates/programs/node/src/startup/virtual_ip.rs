@@ -53,5 +53,5 @@ pub(super) fn start(
         certificate,
         internal_port: config.ports.internal,
     };
-    virtual_ip.start(options, trust, &startup.tasks.consul);
+    virtual_ip.start(options, trust, &startup.tasks.monitors);
 }

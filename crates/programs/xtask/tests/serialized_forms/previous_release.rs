@@ -10,6 +10,9 @@ use crate::comparison::incompatibilities;
 /// The changes that the comparison rejects, although neither release has to read the other's form. Each needs a comment
 /// that says why. Recording a release empties the list.
 const REVIEWED_CHANGES: &[&str] = &[
+    // They need `Feature::ConsulRestarts`.
+    "cluster-state::ConsulCommand.BeginRestart",
+    "cluster-state::ConsulCommand.EndRestart",
     // It needs `Feature::DataNodes`.
     "cluster-state::DatabaseCommand.AddMember",
     // The command only prints a preview.

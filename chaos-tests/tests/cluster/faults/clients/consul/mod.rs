@@ -1,4 +1,9 @@
-//! Tests the unmodified py-consul client while the leader is killed.
+//! The clients of the Consul API. This file tests the unmodified py-consul while the leader is killed.
+
+mod load;
+mod operations;
+mod real_server;
+mod vault;
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -80,6 +85,22 @@ impl Script {
             test.fail(&format!("py-consul: {status}\n{errors}"));
         }
     }
+}
+
+/// Creates a named token. `arguments` are its name and its options.
+pub(crate) fn create_token(test: &TestCluster, arguments: &str) -> String {
+    let command = format!("consul app-token create {arguments}");
+    let created = test.conclave(1, &Vec::from_iter(command.split(' '))).unwrap();
+    created["token"].as_str().unwrap().to_owned()
+}
+
+/// Returns a command for HashiCorp's `consul`, which uses a node of the cluster.
+fn consul_command(test: &TestCluster, node: u8, token: &str) -> Command {
+    let mut command = Command::new("consul");
+    command.env("CONSUL_HTTP_ADDR", test.cluster.node(node).status);
+    command.env("CONSUL_CACERT", test.cluster.ca_file());
+    command.env("CONSUL_HTTP_TOKEN", token);
+    command
 }
 
 pub(crate) fn python() -> PathBuf {

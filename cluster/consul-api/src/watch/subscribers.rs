@@ -1,36 +1,19 @@
-//! The topics of blocking queries and their subscribers.
+//! The subscribers of each topic.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, OnceLock};
 
-use conclave_cluster_state::consul::{ConsulState, SessionId};
+use conclave_cluster_state::consul::ConsulState;
 use imbl::ordmap::DiffItem;
 use tokio::sync::watch;
 
-/// The data that a blocking query watches.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Topic {
-    /// One key.
-    Key(String),
-    /// The keys with this prefix.
-    Prefix(String),
-    /// One session.
-    Session(SessionId),
-    /// The list of sessions.
-    Sessions,
-    /// One service, with its instances, their checks and their nodes.
-    Service(String),
-    /// One node, with its services and checks.
-    Node(String),
-    /// The list of nodes.
-    Nodes,
-    /// The list of services.
-    Services,
-    /// All checks.
-    Checks,
-}
+use super::Topic;
+
+/// The index of a topic since its last change. The first waiter that needs it computes it for the others.
+pub(super) type SharedIndex = Arc<OnceLock<u64>>;
 
 struct TopicChannel {
-    sender: watch::Sender<()>,
+    sender: watch::Sender<SharedIndex>,
     waiters: usize,
 }
 
@@ -45,12 +28,15 @@ pub(super) struct Topics {
     waiters: usize,
 }
 
-fn subscribe<K: std::hash::Hash + Eq>(channels: &mut HashMap<K, TopicChannel>, key: K) -> (watch::Receiver<()>, bool) {
+fn subscribe<K: std::hash::Hash + Eq>(
+    channels: &mut HashMap<K, TopicChannel>,
+    key: K,
+) -> (watch::Receiver<SharedIndex>, bool) {
     let mut is_new = false;
     let channel = channels.entry(key).or_insert_with(|| {
         is_new = true;
         TopicChannel {
-            sender: watch::Sender::new(()),
+            sender: watch::Sender::default(),
             waiters: 0,
         }
     });
@@ -77,7 +63,7 @@ where
 
 fn notify(channel: Option<&TopicChannel>) {
     if let Some(channel) = channel {
-        channel.sender.send_replace(());
+        channel.sender.send_replace(SharedIndex::default());
     }
 }
 
@@ -86,7 +72,7 @@ impl Topics {
         self.waiters
     }
 
-    pub(super) fn subscribe(&mut self, topic: &Topic) -> watch::Receiver<()> {
+    pub(super) fn subscribe(&mut self, topic: &Topic) -> watch::Receiver<SharedIndex> {
         self.waiters += 1;
         match topic {
             Topic::Key(key) => subscribe(&mut self.keys, key.clone()).0,
@@ -127,7 +113,7 @@ impl Topics {
     /// data.
     pub(super) fn wake(&self, old: &ConsulState, new: &ConsulState) {
         for change in old.kv().entries().diff(new.kv().entries()) {
-            let key: &std::sync::Arc<str> = changed_key(&change);
+            let key: &Arc<str> = changed_key(&change);
             self.wake_key(key);
         }
         let before = old.sessions();
@@ -141,7 +127,7 @@ impl Topics {
         let before = old.services();
         let after = new.services();
         for change in before.by_name().diff(after.by_name()) {
-            self.wake_other(&Topic::Service(changed_key(&change).to_string()));
+            self.wake_other(&Topic::service(changed_key(&change).as_ref()));
         }
         for change in before.nodes().diff(after.nodes()) {
             self.wake_other(&Topic::Node(changed_key(&change).to_string()));
@@ -176,8 +162,6 @@ fn changed_key<'a, K, V>(change: &DiffItem<'a, 'a, K, V>) -> &'a K {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use conclave_cluster_state::consul::{ConsulCommand, KvOp, KvWrite};
 
     use super::*;

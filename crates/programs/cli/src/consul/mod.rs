@@ -1,5 +1,7 @@
 //! `conclave consul`: the Consul-compatible API of the cluster.
 
+mod tokens;
+
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -11,20 +13,23 @@ use crate::cluster::{NodeArgs, identity};
 
 #[derive(Subcommand)]
 pub(crate) enum ConsulCommand {
-    /// Print the API token, for `CONSUL_HTTP_TOKEN` or Patroni's `consul.token`.
+    /// Print the management token, which can also remove nodes. It changes when a node is removed.
     Token(NodeArgs),
+    /// Manage the tokens of applications, for `CONSUL_HTTP_TOKEN` or Patroni's `consul.token`.
+    #[command(subcommand)]
+    AppToken(tokens::TokenCommand),
     /// Enable or disable token authentication.
     Acl {
         #[command(flatten)]
         node: NodeArgs,
-        /// Whether requests need the token.
+        /// Whether requests need a token.
         mode: AclMode,
     },
 }
 
 #[derive(Clone, Copy, ValueEnum)]
 pub(crate) enum AclMode {
-    /// Require the token for everything except the cluster status.
+    /// Require a token for everything except the cluster status.
     Enabled,
     /// Allow all requests without a token.
     Disabled,
@@ -36,6 +41,7 @@ pub(crate) async fn run(command: ConsulCommand) -> Result<ExitCode> {
             let token = conclave_consul_api::token(&identity(&node.load()?)?);
             node.print_result(&json!({"token": token}), &token);
         }
+        ConsulCommand::AppToken(command) => tokens::run(command).await?,
         ConsulCommand::Acl { node, mode } => set_acl(&node, mode).await?,
     }
     Ok(ExitCode::SUCCESS)

@@ -1,0 +1,142 @@
+//! `conclave consul app-token`: the named tokens of the Consul API.
+
+use anyhow::{Result, bail, ensure};
+use clap::{ArgGroup, Args, Subcommand};
+use conclave_cluster_state::Rejection;
+use conclave_cluster_state::consul::{ALL_SERVICES, NamedToken, TokenScope};
+use conclave_cluster_state::settings::CONSUL_TOKEN;
+use conclave_consensus::ConsensusError;
+use conclave_types::Feature;
+use serde_json::json;
+
+use crate::cluster::NodeArgs;
+use crate::state_copy::fetch_state;
+
+const MAX_NAME_LENGTH: usize = 64;
+
+#[derive(Subcommand)]
+pub(crate) enum TokenCommand {
+    /// Create a token and print it. It cannot be shown again.
+    Create(CreateArgs),
+    /// List the tokens with their scopes.
+    List(NodeArgs),
+    /// Revoke a token. Its sessions stay until they expire.
+    Revoke {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// The token's name.
+        name: String,
+    },
+}
+
+#[derive(Args)]
+#[command(group = ArgGroup::new("scope").required(true).multiple(true))]
+pub(crate) struct CreateArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// The token's name: letters, digits, `-` and `_`.
+    name: String,
+    /// Allow the keys that begin with this text, and sessions. The option can be repeated.
+    #[arg(long = "key-prefix", value_name = "PREFIX", group = "scope")]
+    key_prefixes: Vec<String>,
+    /// Allow the service with this name, or all services with `*`. The option can be repeated.
+    #[arg(long = "service", value_name = "NAME", group = "scope")]
+    services: Vec<String>,
+    /// Allow only reads.
+    #[arg(long)]
+    read_only: bool,
+}
+
+pub(super) async fn run(command: TokenCommand) -> Result<()> {
+    match command {
+        TokenCommand::Create(arguments) => create(arguments).await,
+        TokenCommand::List(node) => list(&node).await,
+        TokenCommand::Revoke { node, name } => revoke(&node, &name).await,
+    }
+}
+
+fn validate(name: &str, scope: &TokenScope) -> Result<()> {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '_');
+    ensure!(
+        (1..=MAX_NAME_LENGTH).contains(&name.len()) && name.chars().all(is_allowed),
+        "the name {name:?} must consist of 1 to {MAX_NAME_LENGTH} letters, digits, `-` and `_`"
+    );
+    for prefix in &scope.key_prefixes {
+        ensure!(
+            !prefix.starts_with('/') && !prefix.ends_with('*'),
+            "--key-prefix {prefix:?}: write the start of the keys as it is, without a leading `/` or a trailing `*`"
+        );
+    }
+    for service in &scope.services {
+        ensure!(
+            service == ALL_SERVICES || !(service.is_empty() || service.contains('*')),
+            "--service {service:?}: a whole name or `*` is expected"
+        );
+    }
+    Ok(())
+}
+
+async fn create(arguments: CreateArgs) -> Result<()> {
+    let CreateArgs { node, name, .. } = &arguments;
+    let scope = TokenScope {
+        key_prefixes: arguments.key_prefixes.clone(),
+        services: arguments.services.clone(),
+        read_only: arguments.read_only,
+    };
+    validate(name, &scope)?;
+    let current = fetch_state(node).await?.cluster_version();
+    let needed = Feature::ConsulTokens.since();
+    ensure!(current >= needed, Rejection::NeedsClusterVersion { needed, current });
+    let (secret, token) = conclave_consul_api::new_named_token(name, scope);
+    let (_, admin) = node.connect()?;
+    match admin.propose(CONSUL_TOKEN.of(name).swap(None, &token)).await {
+        Err(ConsensusError::Rejected(Rejection::SettingChanged(_))) => {
+            bail!("the token {name} already exists; revoke it first, or choose another name")
+        }
+        outcome => outcome?,
+    };
+    node.print_result(&json!({"name": name, "token": secret}), &secret);
+    Ok(())
+}
+
+fn describe(name: &str, token: &NamedToken) -> String {
+    let scope = &token.scope;
+    let prefixes = scope.key_prefixes.iter().map(|prefix| format!("keys {prefix:?}"));
+    let services = scope.services.iter().map(|service| format!("service {service:?}"));
+    let allowed = Vec::from_iter(prefixes.chain(services)).join(", ");
+    let access = if scope.read_only { "read" } else { "write" };
+    format!("{name:<24} {:.0}  {access:<5}  {allowed}", token.created_at)
+}
+
+async fn list(node: &NodeArgs) -> Result<()> {
+    let mut lines = Vec::new();
+    let mut items = Vec::new();
+    for (name, token) in fetch_state(node).await?.consul_tokens() {
+        let token = token?;
+        lines.push(describe(&name, &token));
+        items.push(json!({
+            "name": name,
+            "created_at": token.created_at,
+            "key_prefixes": token.scope.key_prefixes,
+            "services": token.scope.services,
+            "read_only": token.scope.read_only,
+        }));
+    }
+    if lines.is_empty() {
+        lines.push("there are no tokens of applications; create one with `conclave consul app-token create`".into());
+    }
+    node.print_result(&json!({"tokens": items}), &lines.join("\n"));
+    Ok(())
+}
+
+async fn revoke(node: &NodeArgs, name: &str) -> Result<()> {
+    let exists = fetch_state(node).await?.consul_tokens().contains_key(name);
+    ensure!(
+        exists,
+        "there is no token {name:?}; `conclave consul app-token list` shows the names"
+    );
+    let (_, admin) = node.connect()?;
+    admin.propose(CONSUL_TOKEN.of(name).clear()).await?;
+    node.print_result(&json!({"revoked": name}), &format!("the token {name} has been revoked"));
+    Ok(())
+}
