@@ -2,7 +2,7 @@
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
 : "${cache:?}" "${repository:?}" "${portable_dir:?}" "${oldest_glibc:?}"
 
-suites=(dependencies advisories properties simulations full files api aws integrations backups killed matrix lifetime lifetime-replays patroni load agents image install machines rollback upgrades drills latency composition fuzz)
+suites=(dependencies advisories properties simulations full files api aws integrations backups killed matrix lifetime lifetime-replays patroni consul load agents image install machines rollback upgrades drills latency composition fuzz)
 
 check_suite_names() {
     local name
@@ -154,6 +154,21 @@ suite_lifetime_replays() {
 }
 
 suite_patroni() { long_tests '^faults::clients::patroni::'; }
+
+suite_consul() {
+    local program package version test found
+    local filter='test(/^faults::clients::consul::(operations|real_server|vault)::/)'
+    for program in consul:1.7.3:real_server vault:2:vault; do
+        IFS=: read -r package version test <<< "$program"
+        found=$(find_newer "$package" "$version" bin)
+        PATH="${found:+$found:}$PATH"
+        if ! command -v "$package" >/dev/null 2>&1; then
+            not_tested "$package: neither $package nor micromamba is installed"
+            filter="($filter) - test(::$test::)"
+        fi
+    done
+    nextest --profile extended --run-ignored only -E "$filter"
+}
 
 suite_load() { long_tests '^faults::nodes::load::'; }
 
