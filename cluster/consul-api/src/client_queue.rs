@@ -1,7 +1,8 @@
-//! A bounded queue for the work of clients (docs/reference/consul.md#limits).
+//! Limits for the work and the memory that clients can demand (docs/reference/consul.md#limits).
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Error for work that would exceed the capacity of its queue.
@@ -42,6 +43,43 @@ impl ClientQueue {
             _running: running.map_err(|_| QueueFull)?,
             _admitted: admitted,
         })
+    }
+}
+
+/// Limits the memory of responses that their clients have not read yet. It is cheap to clone.
+#[derive(Clone)]
+pub(crate) struct ResponseBudget {
+    available: Arc<Semaphore>,
+    max_bytes: u32,
+}
+
+struct CountedBody {
+    body: Bytes,
+    _reservation: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for CountedBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.body
+    }
+}
+
+impl ResponseBudget {
+    pub(crate) fn new(max_bytes: u32) -> Self {
+        Self {
+            available: Arc::new(Semaphore::new(max_bytes as usize)),
+            max_bytes,
+        }
+    }
+
+    /// Returns a body that counts until its last clone is dropped. One that exceeds the budget must be the only one.
+    pub(crate) fn reserve(&self, body: Bytes) -> Result<Bytes, QueueFull> {
+        let cost = u32::try_from(body.len()).unwrap_or(u32::MAX).min(self.max_bytes);
+        let reservation = Arc::clone(&self.available).try_acquire_many_owned(cost);
+        Ok(Bytes::from_owner(CountedBody {
+            body,
+            _reservation: reservation.map_err(|_| QueueFull)?,
+        }))
     }
 }
 

@@ -12,6 +12,7 @@ use conclave_status_api::StatusCollector;
 use conclave_telemetry::metrics::register_sampler;
 use prometheus::Registry;
 
+use crate::client_queue::ResponseBudget;
 use crate::consul::{self, AccessControl, Api, SharedResponses};
 use crate::expiry::{self, ExpiryManager, Renewer};
 use crate::leader_timeout::LeaderTimeout;
@@ -84,6 +85,7 @@ impl ConsulApi {
             hub,
             reads: consul::read_queue(),
             writes: consul::write_queue(),
+            unsent: ResponseBudget::new(consul::MAX_UNSENT_BYTES),
             responses: SharedResponses::default(),
             renewer: Renewer {
                 consensus: consensus.clone(),

@@ -90,11 +90,11 @@ fn stored_token(state: &ClusterState, name: &str) -> Option<NamedToken> {
     state.setting(&CONSUL_TOKEN.of(name)).ok().flatten()
 }
 
-fn find_named_token(state: &ClusterState, secret: &str) -> Option<NamedCaller> {
+pub(super) fn find_named_token(state: &ClusterState, secret: &str) -> Option<Caller> {
     let (name, _) = secret.split_once('.')?;
     let token = stored_token(state, name).filter(|token| token.hash == sha256_hex(secret.as_bytes()))?;
     let name = name.to_owned();
-    Some(NamedCaller { name, token })
+    Some(Caller::Named(Arc::new(NamedCaller { name, token })))
 }
 
 /// Authorizes requests.
@@ -144,7 +144,7 @@ impl AccessControl {
             None if peer.is_some_and(is_member) => Ok(Caller::Management),
             None | Some(ANONYMOUS) => Ok(Caller::Anonymous),
             Some(token) => match find_named_token(state, token) {
-                Some(named) => Ok(Caller::Named(Arc::new(named))),
+                Some(named) => Ok(named),
                 None if self.is_valid(token) => Ok(Caller::Management),
                 None => Err(ApiError::UnknownToken),
             },

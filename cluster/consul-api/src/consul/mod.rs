@@ -49,7 +49,7 @@ pub(crate) use shared_responses::SharedResponses;
 pub(crate) use write::write_queue;
 
 use crate::Autopilot;
-use crate::client_queue::ClientQueue;
+use crate::client_queue::{ClientQueue, ResponseBudget};
 use crate::expiry::Renewer;
 use crate::leader_timeout::LeaderTimeout;
 use crate::metrics::Metrics;
@@ -58,6 +58,8 @@ use crate::watch::WatchHub;
 
 /// The name of the cluster's only datacenter, which is Consul's default.
 pub(crate) const DATACENTER: &str = "dc1";
+/// The size of the large responses that one node keeps for slow clients.
+pub(crate) const MAX_UNSENT_BYTES: u32 = 256 << 20;
 /// The number of different large reads that can wait on one node.
 const MAX_WAITING_READS: u32 = 1024;
 
@@ -74,6 +76,7 @@ pub(crate) struct Api {
     pub(crate) hub: WatchHub,
     pub(crate) reads: ClientQueue,
     pub(crate) writes: ClientQueue,
+    pub(crate) unsent: ResponseBudget,
     pub(crate) responses: SharedResponses,
     pub(crate) renewer: Renewer,
     pub(crate) leader_timeout: LeaderTimeout,

@@ -201,9 +201,10 @@ impl Api {
         }
         let request = request.clone();
         let states = self.consensus.state();
+        let budget = self.unsent.clone();
         let compute_and_share = move || {
             let state = states.borrow().clone();
-            let response = evaluate(&request, &topic, render, state.consul())?;
+            let response = evaluate(&request, &topic, render, state.consul())?.within(&budget)?;
             *slot = Some((state.consul().index(), response.clone()));
             Ok(response)
         };

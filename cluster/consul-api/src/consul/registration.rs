@@ -40,7 +40,7 @@ const THRESHOLD_FIELDS: [&str; 3] = [
     "FailuresBeforeCritical",
 ];
 /// The fields that would change how a check runs.
-const UNSUPPORTED_CHECK_FIELDS: [&str; 2] = ["DisableRedirects", "TCPUseTLS"];
+const UNSUPPORTED_CHECK_FIELDS: [&str; 3] = ["DisableRedirects", "OutputMaxSize", "TCPUseTLS"];
 
 /// Returns whether a value is what Go clients send for a field that is not set.
 fn is_unset(value: &Value) -> bool {
@@ -253,7 +253,7 @@ fn check(fields: &Fields<'_>) -> Result<CheckSpec, ApiError> {
     reject_unsupported_check(fields)?;
     let text = |name: &str| fields.string(name).map(|text| text.filter(|text| !text.is_empty()));
     let kind = if let Some(url) = text("HTTP")? {
-        if !url.starts_with("http://") && !url.starts_with("https://") {
+        if !url::Url::parse(&url).is_ok_and(|url| matches!(url.scheme(), "http" | "https")) {
             return Err(bad_request(
                 "Invalid check: HTTP is not a URL that starts with http:// or https://",
             ));

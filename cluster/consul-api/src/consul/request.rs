@@ -100,6 +100,10 @@ impl ApiRequest {
         )
     }
 
+    pub(super) fn token(&self) -> Option<&str> {
+        token(&self.parts.headers, &self.query)
+    }
+
     /// Returns the size of the data that the client has sent.
     pub(super) fn bytes(&self) -> usize {
         self.path_suffix.len() + self.raw_query().len() + self.body.len()

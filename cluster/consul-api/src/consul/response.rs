@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::error::ApiError;
 use super::request::ApiRequest;
+use crate::client_queue::ResponseBudget;
 
 /// Minimum body size to compress. Smaller bodies do not benefit.
 const MIN_GZIP_BYTES: usize = 1024;
@@ -62,6 +63,12 @@ impl ApiResponse {
             self.headers.insert(HeaderName::from_static(name), value);
         }
         self
+    }
+
+    /// Counts the body against `budget` until it has been sent.
+    pub(super) fn within(mut self, budget: &ResponseBudget) -> Result<Self, ApiError> {
+        self.body = budget.reserve(self.body)?;
+        Ok(self)
     }
 
     pub(super) fn without_header(mut self, name: &'static str) -> Self {

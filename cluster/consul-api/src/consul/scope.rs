@@ -1,5 +1,7 @@
 //! Decides which keys, sessions and services a caller may read and change (docs/reference/consul.md#access).
 
+use std::collections::BTreeSet;
+
 use conclave_cluster_state::consul::{
     CatalogNode, Check, ConsulCommand, ConsulState, KvOp, Registration, SessionId, TokenScope,
 };
@@ -7,7 +9,7 @@ use sha2::{Digest, Sha256};
 
 use super::access::Caller;
 
-/// The number of bytes at the start of a session ID that are random. The others name the token that created it.
+/// The number of bytes at the start of a session ID that are random. The others identify its owner.
 const RANDOM_BYTES: usize = 10;
 
 impl Caller {
@@ -46,12 +48,17 @@ impl Caller {
         self.allows(|_| self.owned_id(id) == id)
     }
 
-    /// Replaces the end of an ID with a hash of its start and of the token's name.
+    /// Replaces the end of an ID with a hash of its start and of the token's key prefixes. Tokens with
+    /// the same keys share their sessions, so that one can replace another.
     fn owned_id(&self, id: SessionId) -> SessionId {
         let Self::Named(named) = self else { return id };
         let mut bytes = id.0.into_bytes();
         let (random, owner) = bytes.split_at_mut(RANDOM_BYTES);
-        let hash = Sha256::new().chain_update(random).chain_update(&named.name).finalize();
+        let mut hasher = Sha256::new_with_prefix(random);
+        for prefix in BTreeSet::from_iter(&named.token.scope.key_prefixes) {
+            hasher.update(Sha256::digest(prefix));
+        }
+        let hash = hasher.finalize();
         owner.iter_mut().zip(hash).for_each(|(byte, hashed)| *byte = hashed);
         SessionId(uuid::Uuid::from_bytes(bytes))
     }
@@ -128,7 +135,7 @@ impl Caller {
             && check_ids.all(|id| self.may_replace_check(node, id))
     }
 
-    fn has_instance(&self, node: &CatalogNode, id: &str) -> bool {
+    pub(super) fn has_instance(&self, node: &CatalogNode, id: &str) -> bool {
         node.services
             .get(id)
             .is_some_and(|service| self.has_service(&service.spec.name))

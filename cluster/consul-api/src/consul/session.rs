@@ -5,6 +5,7 @@ use std::time::Duration;
 use conclave_cluster_state::consul::{Behavior, ConsulCommand, NewSession, SERF_HEALTH, Session, SessionId, Ttl};
 use serde_json::{Value, json};
 
+use super::access::find_named_token;
 use super::error::ApiError;
 use super::fields::{Fields, object};
 use super::request::ApiRequest;
@@ -75,8 +76,10 @@ fn parse(api: &Api, request: &ApiRequest, fields: &Fields<'_>) -> Result<NewSess
         Value::String(id) => Ok(id.clone()),
         other => Fields::from_value(other)?.string_or_empty("ID"),
     });
+    // A session that is created while token checks are disabled must stay with its token when they are enabled.
+    let owner = request.token().and_then(|token| find_named_token(&api.state(), token));
     Ok(NewSession {
-        id: request.caller.new_session_id(),
+        id: owner.as_ref().unwrap_or(&request.caller).new_session_id(),
         name: fields.string_or_empty("Name")?,
         node: fields
             .string("Node")?
@@ -146,8 +149,8 @@ pub(super) async fn destroy(api: &Api, request: &ApiRequest) -> Result<ApiRespon
 pub(super) async fn renew(api: &Api, request: &ApiRequest) -> Result<ApiResponse, ApiError> {
     let id = id(&request.path_suffix)?;
     let unknown = || ApiError::NotFound(format!("Session id '{id}' not found"));
-    // The client of a replaced token creates a new session when it is told that its old one is gone.
-    if !request.caller.has_session(id) {
+    // A client whose token has other keys now creates a new session when it is told that its old one is gone.
+    if !request.caller.has_session(id) || !request.caller.may_write() {
         return Err(unknown());
     }
     if api.renewer.renew(&Timer::Session(id)).await? == Renewal::Unknown {

@@ -79,7 +79,11 @@ async fn read_only(api: &Api, request: &ApiRequest, operations: Vec<KvOp>) -> Re
         let response = render(&request, outcome.as_deref().map_err(Vec::as_slice), Some(freshness))?;
         Ok::<_, ApiError>(response.compressed_for(&request))
     };
-    let response = if is_large { api.compute(run).await?? } else { run()? };
+    let response = if is_large {
+        api.compute(run).await??.within(&api.unsent)?
+    } else {
+        run()?
+    };
     let response = response.with_header("x-consul-index", &freshness.index.to_string());
     Ok(api.with_consistency_headers(response, consistency))
 }

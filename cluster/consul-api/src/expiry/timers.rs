@@ -157,6 +157,20 @@ impl Timers {
                 }
             }
         }
+        if let Some(new) = new {
+            self.pause_during_restart(now, old, new);
+        }
+    }
+
+    /// Stops the TTLs of a member's checks while it restarts, because most clients report only to their own node.
+    fn pause_during_restart(&mut self, now: MonotonicTime, old: Option<&Arc<CatalogNode>>, new: &CatalogNode) {
+        let is_paused = is_restarting(new);
+        if !is_paused && !old.is_some_and(|old| is_restarting(old)) {
+            return;
+        }
+        for (timer, duration) in new.checks.values().filter_map(|check| ttl_timer(&new.name, check)) {
+            self.set(now, timer, (!is_paused).then_some(duration));
+        }
     }
 
     /// Restarts a timer, unless it has already expired.
@@ -249,6 +263,11 @@ fn deregister_timer(node: &Arc<str>, check: &Arc<Check>) -> Option<(Timer, Durat
         let timer = Timer::Deregister(Arc::clone(node), Arc::clone(&check.id), check.status_index);
         (timer, after)
     })
+}
+
+fn is_restarting(node: &CatalogNode) -> bool {
+    let health = node.checks.get(SERF_HEALTH);
+    health.is_some_and(|check| restart_timer(&node.name, check).is_some())
 }
 
 fn restart_timer(node: &Arc<str>, check: &Arc<Check>) -> Option<(Timer, Duration)> {

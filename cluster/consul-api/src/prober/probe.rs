@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use base64::Engine;
 use bytes::Bytes;
 use conclave_cluster_state::consul::{CheckDefinition, CheckKind, CheckStatus};
-use conclave_net::{BufferedResponse, NetError, ProbeClient, ProbeTls, resolve_url};
+use conclave_net::{BufferedResponse, NetError, ProbeClient, ProbeTls};
 use conclave_types::mask_url_credentials;
 use http::header::{AUTHORIZATION, COOKIE, HOST, LOCATION};
+use percent_encoding::percent_decode_str;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
+use url::{Position, Url};
 
 /// Maximum number of characters of the response body to keep in the output.
 const MAX_OUTPUT_CHARS: usize = 1024;
@@ -24,6 +27,8 @@ enum ProbeError {
     TooManyRedirects,
     #[error(transparent)]
     InvalidRequest(#[from] http::Error),
+    #[error(transparent)]
+    InvalidUrl(#[from] url::ParseError),
     #[error(transparent)]
     Send(#[from] NetError),
 }
@@ -62,7 +67,9 @@ impl Probe {
     }
 
     async fn probe_tcp(&self, address: &str) -> (CheckStatus, String) {
-        match tokio::time::timeout(self.timeout, TcpStream::connect(address)).await {
+        // As in Go, an address without a host means this machine.
+        let host = if address.starts_with(':') { "localhost" } else { "" };
+        match tokio::time::timeout(self.timeout, TcpStream::connect(format!("{host}{address}"))).await {
             Ok(Ok(_)) => (CheckStatus::Passing, format!("TCP connect {address}: Success")),
             Ok(Err(error)) => (CheckStatus::Critical, format!("TCP connect {address}: {error}")),
             Err(_) => (CheckStatus::Critical, format!("TCP connect {address}: timed out")),
@@ -84,7 +91,6 @@ impl Probe {
         let method = if method.is_empty() { "GET" } else { method };
         let mut request = http::Request::builder()
             .method(method)
-            .uri(url)
             .header(http::header::USER_AGENT, "Consul Health Check");
         for (name, values) in headers {
             for value in values {
@@ -96,7 +102,7 @@ impl Probe {
             skip_verify: *tls_skip_verify,
             server_name: Some(tls_server_name.clone()).filter(|name| !name.is_empty()),
         };
-        let response = self.send(request, tls).await?;
+        let response = self.send(Url::parse(url)?, request, tls).await?;
         let text = String::from_utf8_lossy(&response.body);
         let output: String = text.chars().take(MAX_OUTPUT_CHARS).collect();
         let status = match response.status {
@@ -111,16 +117,22 @@ impl Probe {
     }
 
     /// Sends a request and follows its redirects, all within the check's timeout.
-    async fn send(&self, mut request: http::Request<Bytes>, mut tls: ProbeTls) -> Result<BufferedResponse, ProbeError> {
+    async fn send(
+        &self,
+        mut url: Url,
+        mut request: http::Request<Bytes>,
+        mut tls: ProbeTls,
+    ) -> Result<BufferedResponse, ProbeError> {
         let started = Instant::now();
         for _ in 0..=MAX_REDIRECTS {
+            set_url(&mut request, &url)?;
             let timeout = self.timeout.saturating_sub(started.elapsed());
             let response = self.client.send(request.clone(), &tls, timeout).await?;
-            let Some(target) = redirect_target(request.uri(), &response) else {
+            let Some(target) = redirect_target(&url, &response) else {
                 return Ok(response);
             };
             // The check's credentials and names are meant for its own host.
-            if target.host() != request.uri().host() {
+            if target.host() != url.host() {
                 tls.server_name = None;
                 for name in [AUTHORIZATION, COOKIE, HOST] {
                     request.headers_mut().remove(name);
@@ -130,15 +142,31 @@ impl Probe {
                 *request.method_mut() = http::Method::GET;
                 request.body_mut().clear();
             }
-            *request.uri_mut() = target;
+            url = target;
         }
         Err(ProbeError::TooManyRedirects)
     }
 }
 
-fn redirect_target(current: &http::Uri, response: &BufferedResponse) -> Option<http::Uri> {
+/// Sets the request's target. The URL's user and password become its credentials, unless it has others.
+fn set_url(request: &mut http::Request<Bytes>, url: &Url) -> Result<(), http::Error> {
+    let without_credentials = format!(
+        "{}://{}",
+        url.scheme(),
+        &url[Position::BeforeHost..Position::AfterQuery]
+    );
+    *request.uri_mut() = without_credentials.parse()?;
+    if !url.username().is_empty() || url.password().is_some() {
+        let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+        let encoded = base64::engine::general_purpose::STANDARD.encode(Vec::from_iter(percent_decode_str(&login)));
+        let value = format!("Basic {encoded}").parse()?;
+        request.headers_mut().entry(AUTHORIZATION).or_insert(value);
+    }
+    Ok(())
+}
+
+fn redirect_target(current: &Url, response: &BufferedResponse) -> Option<Url> {
     let is_redirect = matches!(response.status, 301..=303 | 307 | 308);
-    let location = response.headers.get(LOCATION).filter(|_| is_redirect)?.to_str().ok()?;
-    let target = resolve_url(&current.to_string().as_str().into(), location)?;
-    target.expose().parse().ok()
+    let location = response.headers.get(LOCATION).filter(|_| is_redirect)?;
+    current.join(location.to_str().ok()?).ok()
 }

@@ -229,3 +229,27 @@ async fn a_node_without_a_quorum_ends_its_blocking_queries_and_admits_its_age() 
         wait_for_watchers(&client, 1).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_that_do_not_read_cannot_fill_the_memory() {
+    let cluster = Cluster::single_node().await;
+    let client = cluster.client();
+    for number in 0..60 {
+        assert!(
+            client
+                .write(&format!("/v1/kv/large/{number}"), &"x".repeat(500_000))
+                .await
+        );
+    }
+    assert!(client.write("/v1/kv/small", "1").await);
+    let mut stalled = Vec::new();
+    for _ in 0..8 {
+        stalled.push(cluster.client().open("/v1/kv/large/?recurse").await);
+    }
+    let statuses: Vec<u16> = stalled.iter().map(|response| response.status().as_u16()).collect();
+    assert_eq!(statuses, [200, 200, 200, 200, 200, 200, 429, 429]);
+    assert_eq!(client.get("/v1/kv/small").await.status, 200);
+    drop(stalled);
+    let succeeds = |response: &TestResponse| response.status == 200;
+    crate::support::wait_for_response(&client, "/v1/kv/large/?recurse", "free memory", succeeds).await;
+}

@@ -3,6 +3,9 @@
 use axum::Router;
 use axum::response::Redirect;
 use axum::routing::get;
+use conclave_cluster_state::Command;
+use conclave_cluster_state::consul::ConsulCommand;
+use conclave_cluster_state::settings::{CLUSTER_VERSION, NODE_VERSION};
 use serde_json::{Value, json};
 
 use crate::support::{Client, Cluster, TestResponse, wait_for_response};
@@ -22,16 +25,24 @@ async fn services_that_consul_discovers_are_discovered() {
     let cluster = Cluster::single_node().await;
     let client = cluster.client();
     let slow = async || tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    let login = async |headers: http::HeaderMap| match headers.get("authorization") {
+        Some(value) if value == "Basic dTpwQHNz" => http::StatusCode::OK,
+        _ => http::StatusCode::UNAUTHORIZED,
+    };
     let routes = Router::new()
+        .route("/login/{text}", get(login))
         .route("/slow", get(slow))
         .route("/moved", get(async || Redirect::to("slow")))
         .route("/loop", get(async || Redirect::temporary("/loop")));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let base = format!("http://{}", listener.local_addr().unwrap());
+    let address = listener.local_addr().unwrap();
+    let base = format!("http://{address}");
     tokio::runtime::Handle::current().spawn(async { axum::serve(listener, routes).await });
     let http = |path: &str| json!({"HTTP": format!("{base}/{path}"), "Interval": "1s", "Timeout": "0s", "Args": []});
     let services = [
         json!({"Name": "moved", "Check": http("moved")}),
+        json!({"Name": "login", "Check": {"HTTP": format!("HTTP://u:p%40ss@{address}/login/a b"), "Interval": "1s"}}),
+        json!({"Name": "port", "Check": {"TCP": format!(":{}", address.port()), "Interval": "1s"}}),
         json!({"Name": "slow", "Check": http("slow")}),
         json!({"Name": "unchecked", "Check": {}, "Kind": "", "Proxy": {"MeshGateway": {}}, "Connect": {}}),
         json!({"Name": "Mixed", "ID": "first"}),
@@ -43,6 +54,8 @@ async fn services_that_consul_discovers_are_discovered() {
     }
     for (name, count) in [
         ("moved", 1),
+        ("login", 1),
+        ("port", 1),
         ("slow", 1),
         ("unchecked", 1),
         ("mixed", 2),
@@ -105,10 +118,41 @@ async fn any_node_accepts_changes_of_a_service_that_only_one_node_has() {
 
     // With two holders, a request can only mean the node that receives it.
     register(&third, service).await;
-    assert_eq!(second.put("/v1/agent/check/pass/service:web", "").await.status, 500);
-    second.put("/v1/agent/service/deregister/web", "").await;
+    for path in ["/v1/agent/check/pass/service:web", "/v1/agent/service/deregister/web"] {
+        let response = second.put(path, "").await;
+        assert!(
+            response.status == 500 && response.text().contains("node1, node3"),
+            "{response:?}"
+        );
+    }
     third.put("/v1/agent/service/deregister/web", "").await;
     assert_eq!(first.get("/v1/catalog/service/web").await.json()[0]["Node"], "node1");
     second.put("/v1/agent/service/deregister/web", "").await;
     assert_eq!(first.get("/v1/catalog/service/web").await.json(), json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_ttl_of_a_check_does_not_run_while_its_node_restarts() {
+    let cluster = Cluster::with_nodes(3).await;
+    let service = json!({"Name": "web", "Check": {"TTL": "200ms", "Status": "passing"}});
+    let restarting = &cluster.nodes[0];
+    let version = conclave_types::Feature::ConsulRestarts.since();
+    let versions = [1, 2, 3].map(|node| NODE_VERSION.of(node).put(&version));
+    for command in versions.into_iter().chain([CLUSTER_VERSION.put(&version)]) {
+        restarting.consensus.propose(command).await.unwrap();
+    }
+    restarting.consensus.linearizable().await.unwrap();
+    conclave_consul_api::announce_restart(&restarting.consensus).await;
+    register(&restarting.client(), service.clone()).await;
+    // The same service on another node shows when the TTL has passed.
+    let client = cluster.nodes[1].client();
+    register(&client, service).await;
+    wait_for_instances(&client, "web", 1).await;
+    assert_eq!(
+        client.get("/v1/health/service/web?passing").await.json()[0]["Node"]["Node"],
+        "node1"
+    );
+    let end = ConsulCommand::EndRestart { node: "node1".into() };
+    restarting.consensus.propose(Command::Consul(end)).await.unwrap();
+    wait_for_instances(&client, "web", 0).await;
 }

@@ -292,6 +292,14 @@ impl Client {
         })
     }
 
+    /// Sends a GET request, and does not read the body of the response.
+    pub(crate) async fn open(&self, path: &str) -> http::Response<impl Sized + use<>> {
+        let request = http::Request::get(format!("{}{path}", self.base));
+        let request = request.header("x-consul-token", self.token.as_deref().unwrap());
+        let request = request.body(Full::default()).unwrap();
+        self.https.send_streaming(request, DEADLINE).await.unwrap()
+    }
+
     /// Reads a stream until its content includes `expected`.
     pub(crate) async fn read_stream_until(&self, path: &str, expected: &str) -> String {
         use http_body_util::BodyExt;

@@ -1,7 +1,7 @@
 //! A named token can use its own keys, sessions and services, and nothing else.
 
 use conclave_cluster_state::consul::TokenScope;
-use conclave_cluster_state::settings::CONSUL_TOKEN;
+use conclave_cluster_state::settings::{CONSUL_ACL, CONSUL_TOKEN};
 use conclave_consul_api::new_named_token;
 use serde_json::{Value, json};
 
@@ -184,4 +184,17 @@ async fn a_revoked_token_gets_no_further_data() {
     assert!(cluster.client().write("/v1/kv/apps/own/key", "new").await);
     assert_eq!(watcher.await.unwrap().text(), "ACL not found");
     assert_eq!(client.get("/v1/kv/apps/own/key").await.text(), "ACL not found");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_survives_the_replacement_of_its_token_and_the_start_of_token_checks() {
+    let cluster = Cluster::single_node().await;
+    let old = client_for(&cluster, "old", false).await;
+    let new = client_for(&cluster, "new", false).await;
+    let consensus = &cluster.nodes[0].consensus;
+    consensus.propose(CONSUL_ACL.put(&"disabled".to_owned())).await.unwrap();
+    let session = old.create_session(r#"{"TTL": "10m"}"#).await;
+    consensus.propose(CONSUL_ACL.clear()).await.unwrap();
+    assert_eq!(new.put(&format!("/v1/session/renew/{session}"), "").await.status, 200);
+    assert!(new.write(&format!("/v1/kv/apps/own/lock?acquire={session}"), "").await);
 }

@@ -14,8 +14,8 @@ use conclave_store::{AuditRecord, Store};
 
 /// The Consul API works without the database, so a response waits only this long for its record.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The name that the audit log shows for the holder of the Consul API's management token.
-const CREATOR: &str = "consul-management-token";
+/// The name that the audit log shows for a client of the Consul API.
+const CREATOR: &str = "consul-api";
 
 pub(crate) fn instrument(router: Router, store: Store) -> Router {
     let audited = any_service(router.clone()).layer(from_fn_with_state(store, record_member_change));

@@ -1,7 +1,7 @@
 //! `conclave consul app-token`: the named tokens of the Consul API.
 
 use anyhow::{Result, bail, ensure};
-use clap::{ArgGroup, Args, Subcommand};
+use clap::{Args, Subcommand};
 use conclave_cluster_state::Rejection;
 use conclave_cluster_state::consul::{ALL_SERVICES, NamedToken, TokenScope};
 use conclave_cluster_state::settings::CONSUL_TOKEN;
@@ -20,7 +20,7 @@ pub(crate) enum TokenCommand {
     Create(CreateArgs),
     /// List the tokens with their scopes.
     List(NodeArgs),
-    /// Revoke a token. Its sessions stay until they expire.
+    /// Revoke a token. Its sessions and their locks stay until they expire or are destroyed.
     Revoke {
         #[command(flatten)]
         node: NodeArgs,
@@ -30,17 +30,16 @@ pub(crate) enum TokenCommand {
 }
 
 #[derive(Args)]
-#[command(group = ArgGroup::new("scope").required(true).multiple(true))]
 pub(crate) struct CreateArgs {
     #[command(flatten)]
     node: NodeArgs,
     /// The token's name: letters, digits, `-` and `_`.
     name: String,
-    /// Allow the keys that begin with this text, and sessions. The option can be repeated.
-    #[arg(long = "key-prefix", value_name = "PREFIX", group = "scope")]
+    /// Allow the keys that begin with this text, or all keys with `*`, and sessions. The option can be repeated.
+    #[arg(long = "key-prefix", value_name = "PREFIX")]
     key_prefixes: Vec<String>,
     /// Allow the service with this name, or all services with `*`. The option can be repeated.
-    #[arg(long = "service", value_name = "NAME", group = "scope")]
+    #[arg(long = "service", value_name = "NAME")]
     services: Vec<String>,
     /// Allow only reads.
     #[arg(long)]
@@ -69,8 +68,8 @@ fn validate(name: &str, scope: &TokenScope) -> Result<()> {
     }
     for service in &scope.services {
         ensure!(
-            service == ALL_SERVICES || !(service.is_empty() || service.contains('*')),
-            "--service {service:?}: a whole name or `*` is expected"
+            service == ALL_SERVICES || !(service.is_empty() || service.contains(['*', ','])),
+            "--service {service:?}: one whole name or `*` is expected"
         );
     }
     Ok(())
@@ -78,8 +77,19 @@ fn validate(name: &str, scope: &TokenScope) -> Result<()> {
 
 async fn create(arguments: CreateArgs) -> Result<()> {
     let CreateArgs { node, name, .. } = &arguments;
+    let (_, admin) = node.connect()?;
+    ensure!(
+        !arguments.key_prefixes.is_empty() || !arguments.services.is_empty(),
+        "the token would allow nothing: add --key-prefix or --service"
+    );
+    // An empty value is usually a shell variable that is not set.
+    ensure!(
+        !arguments.key_prefixes.contains(&String::new()),
+        "--key-prefix is empty; `*` allows all keys"
+    );
+    let stored_prefix = |prefix: &String| if prefix == "*" { String::new() } else { prefix.clone() };
     let scope = TokenScope {
-        key_prefixes: arguments.key_prefixes.clone(),
+        key_prefixes: arguments.key_prefixes.iter().map(stored_prefix).collect(),
         services: arguments.services.clone(),
         read_only: arguments.read_only,
     };
@@ -88,7 +98,6 @@ async fn create(arguments: CreateArgs) -> Result<()> {
     let needed = Feature::ConsulTokens.since();
     ensure!(current >= needed, Rejection::NeedsClusterVersion { needed, current });
     let (secret, token) = conclave_consul_api::new_named_token(name, scope);
-    let (_, admin) = node.connect()?;
     match admin.propose(CONSUL_TOKEN.of(name).swap(None, &token)).await {
         Err(ConsensusError::Rejected(Rejection::SettingChanged(_))) => {
             bail!("the token {name} already exists; revoke it first, or choose another name")
@@ -137,6 +146,9 @@ async fn revoke(node: &NodeArgs, name: &str) -> Result<()> {
     );
     let (_, admin) = node.connect()?;
     admin.propose(CONSUL_TOKEN.of(name).clear()).await?;
-    node.print_result(&json!({"revoked": name}), &format!("the token {name} has been revoked"));
+    node.print_result(
+        &json!({"revoked": name}),
+        &format!("the token {name} has been revoked; its sessions and their locks stay until they end"),
+    );
     Ok(())
 }

@@ -121,7 +121,7 @@ async fn a_thousand_consul_writes_wake_no_job() {
     };
     let thread = std::thread::Builder::new().stack_size(8 << 20).spawn(run).unwrap();
     let task_sets: Vec<Tasks> = started.recv().await.unwrap();
-    test.wait_for_recovery(1).await;
+    test.assert_status_matches_writes(&[1], &[]).await;
 
     // The cluster's own changes wake jobs too, so the writes are repeated until there has been none among them.
     let mut woken = Vec::new();

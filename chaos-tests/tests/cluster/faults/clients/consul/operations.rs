@@ -11,6 +11,19 @@ async fn a_planned_stop_hides_no_service_and_a_removal_locks_out_no_application(
     let token = create_token(&test, "shop --key-prefix shop/ --service web");
     let repeated = test.conclave(2, &["consul", "app-token", "create", "shop", "--service", "web"]);
     assert!(repeated.unwrap_err().contains("already exists"));
+    for invalid in [
+        "none",
+        "a.b --service web",
+        "unset --key-prefix=",
+        "list --service a,b",
+        "slash --key-prefix /a",
+    ] {
+        let command = format!("consul app-token create {invalid}");
+        assert!(
+            test.conclave(1, &Vec::from_iter(command.split(' '))).is_err(),
+            "{invalid}"
+        );
+    }
     let management = test.consul(1);
     let application = management.with_token(&token);
     for node in 2..=3 {
@@ -57,7 +70,7 @@ async fn a_planned_stop_hides_no_service_and_a_removal_locks_out_no_application(
     application.put("shop/a", "1").await.unwrap();
     let audit = test
         .api(1)
-        .send("GET /audit?creator_name=consul-management-token", Value::Null)
+        .send("GET /audit?creator_name=consul-api", Value::Null)
         .await;
     let is_removal = |entry: &Value| entry["ref_identifier"] == json!({"id": "node3"}) && entry["status"] == 200;
     assert!(audit["items"].as_array().unwrap().iter().any(is_removal), "{audit}");
