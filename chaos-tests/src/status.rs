@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use conclave_consensus::identity_dir;
+use conclave_net::{HttpsClient, NodeIdentity};
 use serde_json::Value;
 
 use crate::{TestCluster, poll_until, upload};
@@ -59,6 +61,38 @@ impl TestCluster {
             .wait_for_status(via_node, "the state of the providers", has_count)
             .await;
         assert!(!status["causes"].to_string().contains("provider"), "{status}");
+    }
+
+    /// Returns the status with other systems' error texts, as `conclave status` on that node requests it.
+    pub async fn detailed_status(&self, via_node: u8) -> Option<Value> {
+        let node = self.cluster.node(via_node);
+        let identity = NodeIdentity::load(&identity_dir(&node.data_dir)).ok()?;
+        let authorization = identity.member_keys.authorization(conclave_status_api::TOKEN_PURPOSE);
+        let request = http::Request::get(format!("{}/v1/cluster/status", node.status))
+            .header(http::header::AUTHORIZATION, authorization)
+            .body(http_body_util::Full::default());
+        let client = HttpsClient::trusting(&identity.ca_bundle).ok()?;
+        let response = client.send(request.ok()?, WRITE_TIMEOUT).await.ok()?;
+        serde_json::from_slice(&response.body).ok()
+    }
+
+    /// Waits until a node's detailed status has a cause with this code whose description contains `text`.
+    pub async fn wait_for_detail(&self, via_node: u8, code: &str, text: &str) -> Value {
+        let is_match =
+            |cause: &&Value| cause["code"] == code && cause["why"].as_str().is_some_and(|why| why.contains(text));
+        let find = || async {
+            let status = self.detailed_status(via_node).await?;
+            status["causes"].as_array()?.iter().find(is_match).cloned()
+        };
+        match poll_until(TIMEOUT, find).await {
+            Some(cause) => cause,
+            None => self.fail(&format!(
+                "timed out waiting for {code} with {text:?}: {:?}",
+                self.detailed_status(via_node)
+                    .await
+                    .map(|status| status["causes"].to_string())
+            )),
+        }
     }
 
     /// Waits until the cluster has recovered, and returns the number of the primary's node.

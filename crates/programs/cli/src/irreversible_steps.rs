@@ -52,7 +52,7 @@ const EXEMPT_COMMANDS: &[(&str, &str)] = &[
         "they change settings or credentials",
         "cluster failover *, cluster upgrade *, cluster settings *, cluster join-token *, cluster certificates *, \
          config reload, admin reset-password, admin broker-login, consul token, consul acl, database login *, \
-         backup configure, secrets rotate-key",
+         consul app-token *, backup configure, secrets rotate-key",
     ),
     (
         "they act on the backup target or on held work",

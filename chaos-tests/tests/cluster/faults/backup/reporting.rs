@@ -44,8 +44,7 @@ async fn failed_pruning_is_reported_across_a_restart_until_a_retry_succeeds() {
     test.stop(1).await;
     set_section(&test, 1, &backups.section(json!({"schedule": "* * * * *", "keep": 1})));
     start(&test, 1).await;
-    let cause = test.wait_for_cause(1, "pruning_failing").await;
-    assert!(cause["why"].as_str().unwrap().contains("Read-only"), "{cause}");
+    test.wait_for_detail(1, "pruning_failing", "Read-only").await;
     assert_metric(&test, "conclave_backup_pruning_failing 1").await;
 
     test.stop(1).await;

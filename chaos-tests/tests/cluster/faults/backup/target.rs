@@ -63,18 +63,12 @@ async fn check_differing_node(mistakes: &[Mistake]) {
     };
     for (section, expected) in mistakes.iter().map(section_and_error) {
         restart_with(&test, 3, &section).await;
-        let cause = test.wait_for_cause(1, "backup_target_unusable").await;
-        assert!(
-            cause["what"] == "node3/archive" && cause["why"].as_str().unwrap().contains(expected),
-            "{cause}"
-        );
+        let cause = test.wait_for_detail(1, "backup_target_unusable", expected).await;
+        assert_eq!(cause["what"], "node3/archive");
         make_active(&test, 3).await;
         let objects = files_below(&backups.target());
         // The previous primary may briefly report that its server has stopped.
-        let is_expected =
-            |cause: &Value| cause["code"] == "archive_failing" && cause["why"].to_string().contains(expected);
-        let has_cause = |status: &Value| status["causes"].as_array().unwrap().iter().any(is_expected);
-        test.wait_for_status(3, "the failing archive", has_cause).await;
+        test.wait_for_detail(3, "archive_failing", expected).await;
         assert!(test.conclave(3, &["backup", "create"]).is_err());
         test.assert_status_matches_writes(&[3], &[]).await;
         let (_, metrics) = test.consul(3).get("/metrics").await.unwrap();
@@ -220,8 +214,7 @@ async fn a_hung_target_is_reported_and_blocks_nothing_else() {
     restart_with(&test, 1, &json!({"target": target, "segment_seconds": 1})).await;
     run(&test, 1, &["backup", "create"]);
     let share = HungShare::mount(&target);
-    let cause = test.wait_for_cause(1, "archive_failing").await;
-    assert!(cause["why"].as_str().unwrap().contains("not responding"), "{cause}");
+    test.wait_for_detail(1, "archive_failing", "not responding").await;
     test.api(1).assert_rejected("GET /backups", Value::Null, &["503"]).await;
     test.stop(1).await;
     start(&test, 1).await;

@@ -185,8 +185,7 @@ async fn check_full_disk(test: &TestCluster) {
         (status["status"] == "degraded" && is_reported).then_some(())
     };
     wait_for("the cluster to report the full disk", TIMEOUT, degraded).await;
-    let cause = test.wait_for_cause(1, "files_failing").await;
-    assert!(cause["why"].as_str().unwrap().contains("bytes free"), "{cause}");
+    test.wait_for_detail(1, "files_failing", "bytes free").await;
     assert!(get(test, 3, "/resources/global-resources/large").await == large);
     assert!(!global_resources_dir(test, 3).join("large").exists());
 

@@ -107,11 +107,11 @@ fn old_versions_make_space_and_a_cancellation_or_deletion_ends_a_waiting_commit(
             .start(&client, &format!("echo created > state; {WRITE_DUMP}"))
             .await;
         test.wait_for_cause(1, "disk_low").await;
-        let cause = test.wait_for_cause(1, "commit_waiting").await.to_string();
-        assert!(
-            cause.contains("default_tenant/nightly") && cause.contains("bytes free"),
-            "{cause}"
-        );
+        let cause = test
+            .wait_for_detail(1, "commit_waiting", "bytes free")
+            .await
+            .to_string();
+        assert!(cause.contains("default_tenant/nightly"), "{cause}");
         let cancel = json!({"action": "cancel"});
         test.api(1).send(&format!("POST /executions/{execution}"), cancel).await;
         let log = Scripted::finish(&client, &execution).await.log;

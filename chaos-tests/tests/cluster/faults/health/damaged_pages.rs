@@ -168,8 +168,7 @@ async fn assert_lagging_standby_is_reported(test: &TestCluster) {
         let write_wal = "SELECT pg_logical_emit_message(true, 'test', repeat('x', 12 << 20))";
         database.run(write_wal).await.unwrap();
     }
-    let cause = test.wait_for_cause(1, "replication_lag").await;
-    assert!(cause["why"].as_str().unwrap().contains("node3 is"), "{cause}");
+    test.wait_for_detail(1, "replication_lag", "node3 is").await;
     frozen.resume();
     wait_for_healthy(test, 1).await;
 }

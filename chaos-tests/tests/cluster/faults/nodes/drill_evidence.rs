@@ -75,7 +75,7 @@ async fn check_interruption(test: &TestCluster) {
         .signal(Signal::SIGINT);
     let output = runner.wait_with_output().unwrap();
     assert!(
-        String::from_utf8_lossy(&output.stdout).contains("lost_writes is unknown"),
+        String::from_utf8_lossy(&output.stdout).contains("the drill stopped early"),
         "{output:?}"
     );
     let report = stored(test).await.remove(0);

@@ -45,7 +45,7 @@ async fn check_restart_loops(test: TestCluster, servers: &[&str]) {
     let client = test.client(1);
     let deployment = Scripted::create(&client, "probe").await;
     for &server in servers {
-        let status = client.get_status("/v1/cluster/status").await.unwrap();
+        let status = test.detailed_status(1).await.unwrap();
         assert!(!names_restart_loop(&status, server), "{status}");
         for _ in 0..3 {
             let process = wait_for(server, TIMEOUT, || async { server_process(&test, server) }).await;
@@ -55,7 +55,7 @@ async fn check_restart_loops(test: TestCluster, servers: &[&str]) {
                 deployment.run(&client, "true").await;
             }
         }
-        test.wait_for_status(1, server, |status| names_restart_loop(status, server))
+        test.wait_for_detail(1, "restart_loop", &format!("{server} is in a restart loop"))
             .await;
     }
 }
