@@ -105,8 +105,8 @@ impl BackupRepository {
         self.check_owner(system_id, owner).await
     }
 
-    /// Like [`Self::claim`], but a restored copy gets no unclaimed part of the repository either. A second database there
-    /// would make the original's restore ambiguous.
+    /// Like [`Self::claim`], but a restored copy gets no unclaimed part of the repository either. A second database
+    /// there would make the original's restore ambiguous.
     ///
     /// # Errors
     /// The same as [`Self::claim`].

@@ -118,8 +118,8 @@ impl OpenArchive {
         Ok(both.is_some_and(|(stored, own)| stored != own))
     }
 
-    /// Returns whether the last archived segment is not the primary's. After a revert of its disk, a server writes other
-    /// WAL under the same names. No restore could pass a damaged segment either.
+    /// Returns whether the last archived segment is not the primary's. After a revert of its disk, a server writes
+    /// other WAL under the same names. No restore could pass a damaged segment either.
     async fn has_other_wal(&self, wal: &LocalWal) -> Result<bool, BackupError> {
         let Some(segment) = self.archived else {
             return Ok(false);

@@ -9,8 +9,8 @@ use crate::{BackupError, BackupRepository, Manifest, claim, state};
 /// The greatest age of an object that a new backup needs, however many backups are kept.
 const MAX_AGE: SignedDuration = SignedDuration::from_hours(7 * 24);
 
-/// Returns the time before which the objects that the backup `id` needs are rewritten: that of the oldest backup, unless
-/// that is too old. All times are the target's own, so no node's clock matters.
+/// Returns the time before which the objects that the backup `id` needs are rewritten: that of the oldest backup,
+/// unless that is too old. All times are the target's own, so no node's clock matters.
 fn cutoff(base_objects: &[Object], id: &str) -> Option<Timestamp> {
     let manifests = base_objects
         .iter()

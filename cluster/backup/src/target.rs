@@ -223,8 +223,8 @@ impl BackupTarget {
         self.describe(&repository, user.cluster_key)
     }
 
-    /// Writes `target.json` again if it is missing or in cold storage, although the cluster's backups are there. Returns
-    /// whether it did.
+    /// Writes `target.json` again if it is missing or in cold storage, although the cluster's backups are there.
+    /// Returns whether it did.
     pub(crate) async fn put_back_target_file(
         &self,
         known: &KnownTarget,

@@ -243,7 +243,8 @@ fn known_target(state: &ClusterState) -> Result<Option<KnownTarget>, BackupError
     state.setting(&BACKUP_TARGET).map_err(BackupError::other)
 }
 
-/// Continues this cluster's claim if it is unfinished, and makes the cluster state follow it. Returns the target's owner.
+/// Continues this cluster's claim if it is unfinished, and makes the cluster state follow it. Returns the target's
+/// owner.
 async fn follow_claim(
     options: &ArchiveOptions,
     repository: &BackupRepository,

@@ -23,8 +23,8 @@ pub(crate) fn backup_problems(status: &ClusterStatus) -> Vec<Cause> {
         problems.push(Cause::new(CauseCode::RestoreHeld, "cluster/restore", why, None));
     }
     if status.unclaimed {
-        let why = "this cluster is a restored copy, or a copy has claimed its backups: it leaves the backup target, the \
-            virtual IP, the agents and the cluster's webhooks to the other cluster";
+        let why = "this cluster is a restored copy, or a copy has claimed its backups: it leaves the backup target, \
+            the virtual IP, the agents and the cluster's webhooks to the other cluster";
         problems.push(Cause::new(CauseCode::ClusterUnclaimed, "cluster/restore", why, None));
     }
     for (code, check) in CHECKS {

@@ -15,7 +15,8 @@ pub enum VirtualIpError {
     #[error("{0} is the network or broadcast address of its subnet: choose another address")]
     Reserved(IpAddr),
     #[error(
-        "no Ethernet interface has a subnet with {0}: choose another address, or set virtual_ip.interface or virtual_ip.never_hold"
+        "no Ethernet interface has a subnet with {0}: choose another address, or set virtual_ip.interface or \
+         virtual_ip.never_hold"
     )]
     NoSubnet(IpAddr),
     #[error("this machine has no Ethernet interface {0:?}: correct virtual_ip.interface")]

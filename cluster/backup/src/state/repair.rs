@@ -55,7 +55,7 @@ impl FileVerifier {
         self.verified = read_back.verified.into_inner();
         // The backup is intact all the same, and a target that forbids overwriting must still be usable.
         if let Some(error) = renewal_error.or(repository.renew_shared_objects(backup).await.err()) {
-            tracing::warn!(%error, "failed to rewrite old objects in the backup target; lifecycle rules may reach them");
+            tracing::warn!(%error, "failed to rewrite old objects in the backup target; lifecycle rules may apply");
         }
         if !lost.is_empty() {
             let paths: Vec<String> = lost.iter().map(ToString::to_string).collect();

@@ -1,7 +1,7 @@
 //! Vacuums the manager's tables after a server has become the primary.
 //!
-//! Autovacuum relies on counters of dead rows, which are neither replicated nor kept through a demotion or a crash. With
-//! regular drills, a large table would never reach its threshold.
+//! Autovacuum relies on counters of dead rows, which are neither replicated nor kept through a demotion or a crash.
+//! With regular drills, a large table would never reach its threshold.
 
 use std::time::Duration;
 

@@ -25,8 +25,8 @@ pub(crate) const VIEWS: &[(&str, &str)] = &definitions! {
     api_users_with_data api_webhooks
 };
 
-/// Returns the statements that replace each view whose definition has changed. A view's comment is the text that created
-/// it.
+/// Returns the statements that replace each view whose definition has changed. A view's comment is the text that
+/// created it.
 pub(crate) async fn changes(client: &tokio_postgres::Client) -> Result<Vec<String>, StoreError> {
     let sql = "SELECT definition || format('COMMENT ON VIEW %I IS %L', name, definition)
         FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS views(name, definition, place)

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use conclave_runtime::FailureTimeout;
+use conclave_runtime::durable::{self, Durability, FileOptions};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -62,17 +63,12 @@ impl LeaseFile {
     }
 
     pub(crate) fn renew(&mut self) -> Result<()> {
-        use std::os::unix::fs::PermissionsExt;
-
         self.renewal.count += 1;
-        let temporary = self.path.with_extension("next");
-        let replace = || {
-            std::fs::write(&temporary, serde_json::to_vec(&self.renewal)?)?;
-            // The runner's account may not be the manager's.
-            std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(0o644))?;
-            std::fs::rename(&temporary, &self.path)
-        };
-        replace().with_context(|| format!("failed to write {FILE} in the data directory"))
+        let content = serde_json::to_vec(&self.renewal)?;
+        // The runner's account may not be the manager's.
+        let options = FileOptions::new(0o644, Durability::Unsynced);
+        let written = durable::write_with(&self.path, &content, options);
+        written.with_context(|| format!("failed to write {FILE} in the data directory"))
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) async fn run(node: &NodeArgs, database: Option<String>) -> Result<()>
     let needs_node = is_for_this_cluster && (local.is_copy || config.backup.is_none());
     ensure!(
         reaches_node || !needs_node,
-        "no backup target has this cluster's database, so the claim needs the running node: start it, and run this again"
+        "no backup target has this cluster's database, so the claim needs the running node: start it, and try again"
     );
 
     if is_for_this_cluster {

@@ -99,8 +99,8 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool:
     Ok(())
 }
 
-/// Waits until the primary's node has compared the target with its WAL, because it may have to move to another timeline.
-/// A repository that belongs to another cluster is rejected before anything is copied.
+/// Waits until the primary's node has compared the target with its WAL, because it may have to move to another
+/// timeline. A repository that belongs to another cluster is rejected before anything is copied.
 async fn wait_until_open(config: &NodeConfig, local: &LocalCluster, repository: &BackupRepository) -> Result<()> {
     let system_id = local.user()?.system_id;
     let deadline = Instant::now() + ERROR_TIMEOUT;

@@ -28,8 +28,8 @@ use crate::cluster::NodeArgs;
 
 pub(crate) use hold::describe as describe_held_work;
 
-pub(crate) const CLAIM_ADVICE: &str = "this cluster is a copy: it only reads the backups, and leaves the virtual IP, the \
-    agents and the cluster's webhooks to its original. If that is permanently gone, run `conclave backup claim`";
+pub(crate) const CLAIM_ADVICE: &str = "this cluster is a copy: it only reads the backups, and leaves the virtual IP, \
+    the agents and the cluster's webhooks to its original. If that is permanently gone, run `conclave backup claim`";
 
 #[derive(Subcommand)]
 pub(crate) enum BackupCommand {
