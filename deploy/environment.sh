@@ -301,10 +301,10 @@ need_release() {
     rm -rf "$dir/source"
 }
 
-# Sets $baseline to the program that a benchmark compares with: version 0.4, or CONCLAVE_BASELINE, which may be empty.
+# Sets $baseline to the program that a benchmark compares with: version 0.5, or CONCLAVE_BASELINE, which may be empty.
 need_baseline() {
-    [ -n "${CONCLAVE_BASELINE+set}" ] || need_release 4 6fc64337 release
-    baseline=${CONCLAVE_BASELINE-$cache/release-4-optimized/conclave}
+    [ -n "${CONCLAVE_BASELINE+set}" ] || need_release 5 f97da21a release
+    baseline=${CONCLAVE_BASELINE-$cache/release-5-optimized/conclave}
 }
 
 # A folder of a newer server than Debian's, where its account can reach it; nothing when there is none: find_newer PACKAGE VERSION FOLDER

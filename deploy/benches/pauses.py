@@ -11,13 +11,17 @@ import time
 import releases
 from harness.arguments import comparison_parser
 from harness.cluster import Cluster, run_sql, start_cluster
-from harness.results import format_cell
+from harness.results import format_cell, table_header, table_row
 
 CONFIG = "testing: {database_only: true}\n"
 WAL_MIB_PER_CHECKPOINT = 128
 WARM_UP_SECONDS = 0.6
 # The managers renew their sessions on the standbys within this time after a fault.
 SETTLE_SECONDS = 6
+PHASES = ("detection", "election", "promotion", "first_write")
+
+# The drills of each fault and program.
+Drills = dict[tuple[str, str], list[releases.Drill]]
 
 
 def write_wal(cluster: Cluster, mebibytes: int) -> None:
@@ -45,27 +49,43 @@ def warm_up(cluster: Cluster) -> None:
         writer.join()
 
 
-def measure(clusters: list[Cluster], deadline: float) -> None:
+def measure(clusters: list[Cluster], deadline: float) -> Drills:
     """Runs each fault at least once. The builds alternate, because the speed of a virtual machine varies over time."""
-    pauses: dict[tuple[str, str], list[float]] = collections.defaultdict(list)
-    failures: collections.Counter[str] = collections.Counter()
+    drills: Drills = collections.defaultdict(list)
     for number, fault in enumerate(itertools.cycle(releases.FAULTS)):
         if number >= len(releases.FAULTS) and time.monotonic() >= deadline:
             break
         time.sleep(SETTLE_SECONDS)
         for cluster in clusters:
-            pause, failed = releases.run_drill(cluster, fault)
-            print(f"{cluster.program} {fault}: {pause:.2f} s, {failed} failed", file=sys.stderr)
-            pauses[fault, cluster.program].append(pause)
-            failures[cluster.program] += failed
+            drill = releases.run_drill(cluster, fault)
+            print(f"{cluster.program} {fault}: {drill.pause:.2f} s, {drill.failed} failed", file=sys.stderr)
+            drills[fault, cluster.program].append(drill)
             warm_up(cluster)
-    programs = [cluster.program for cluster in clusters]
-    print("| REST write pause (s) |", " | ".join(programs), "|")
-    print("| --- |" + " --- |" * len(programs))
+    return drills
+
+
+def print_pauses(drills: Drills, programs: list[str]) -> None:
+    print(table_header("REST write pause (s)", *programs))
+    failures: collections.Counter[str] = collections.Counter()
     for fault in releases.FAULTS:
-        cells = [format_cell(pauses[fault, program]) for program in programs]
-        print(f"| {fault} |", " | ".join(cells), "|")
-    print("| Failed requests |", " | ".join(str(failures[program]) for program in programs), "|")
+        cells = []
+        for program in programs:
+            cells.append(format_cell([drill.pause for drill in drills[fault, program]]))
+            failures[program] += sum(drill.failed for drill in drills[fault, program])
+        print(table_row(fault, *cells))
+    print(table_row("Failed requests", *(str(failures[program]) for program in programs)))
+
+
+def print_phases(drills: Drills, program: str) -> None:
+    """Prints where the time of the pauses went, according to the reports of the drills."""
+    print(table_header(f"Phases of {program} (s)", *PHASES))
+    for fault in releases.FAULTS:
+        reports = [drill.phase_seconds for drill in drills[fault, program]]
+        cells = []
+        for phase in PHASES:
+            seconds = [report[phase] for report in reports if phase in report]
+            cells.append(format_cell(seconds) if seconds else "")
+        print(table_row(fault, *cells))
 
 
 def main() -> None:
@@ -81,7 +101,11 @@ def main() -> None:
             write_wal(cluster, options.wal_mib)
             warm_up(cluster)
             clusters.append(cluster)
-        measure(clusters, deadline)
+        drills = measure(clusters, deadline)
+    programs = [cluster.program for cluster in clusters]
+    print_pauses(drills, programs)
+    print()
+    print_phases(drills, programs[-1])
 
 
 if __name__ == "__main__":

@@ -116,8 +116,16 @@ def write_until(cluster: Cluster, node: int, stop: threading.Event) -> Writes:
     return writes
 
 
-def run_drill(cluster: Cluster, fault: str) -> tuple[float, int]:
-    """Returns the longest pause of REST writes, and the number of failed ones, on the nodes without the fault."""
+@dataclass
+class Drill:
+    """The longest pause of REST writes and the number of failed ones, on the nodes without the fault."""
+
+    pause: float
+    failed: int
+    phase_seconds: dict[str, float]
+
+
+def run_drill(cluster: Cluster, fault: str) -> Drill:
     stop = threading.Event()
     nodes = cluster.facts["nodes"]
     drill = [cluster.program, "drill", "--json", "--dir", str(cluster.directory), fault]
@@ -132,15 +140,17 @@ def run_drill(cluster: Cluster, fault: str) -> tuple[float, int]:
     results = [writer.result() for writer in writers.values()]
     times = sorted(at for result in results for at in result.acknowledged_at)
     pause = max(later - earlier for earlier, later in itertools.pairwise(times))
-    return pause, sum(result.failed for result in results)
+    phases = report["steps"][0].get("phases", [])
+    phase_seconds = {phase["name"]: phase["end_seconds"] - phase["start_seconds"] for phase in phases}
+    return Drill(pause, sum(result.failed for result in results), phase_seconds)
 
 
 def measure_faults(cluster: Cluster) -> Figures:
     figures: Figures = {}
     for fault in FAULTS:
         drills = [run_drill(cluster, fault) for _ in range(ROUNDS)]
-        figures[f"{fault}: REST write pause (s)"] = [pause for pause, _ in drills]
-        figures[f"{fault}: failed requests in all drills"] = [sum(failed for _, failed in drills)]
+        figures[f"{fault}: REST write pause (s)"] = [drill.pause for drill in drills]
+        figures[f"{fault}: failed requests in all drills"] = [sum(drill.failed for drill in drills)]
     return figures
 
 
