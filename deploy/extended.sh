@@ -2,7 +2,7 @@
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
 : "${cache:?}" "${repository:?}" "${portable_dir:?}" "${oldest_glibc:?}"
 
-suites=(dependencies advisories properties simulations full files api aws integrations backups killed matrix lifetime lifetime-replays patroni consul load agents image install machines rollback upgrades drills latency composition fuzz)
+suites=(dependencies advisories properties simulations full files api aws integrations backups killed damaged-servers matrix lifetime lifetime-replays patroni consul load agents image install machines rollback upgrades drills latency composition fuzz)
 
 check_suite_names() {
     local name
@@ -116,6 +116,10 @@ suite_backups() {
 }
 
 suite_killed() { long_tests '^faults::executions::killed_managers::twenty'; }
+
+suite_damaged_servers() {
+    long_tests 'a_broker_returns_whichever_file|a_node_gives_up_damaged_metrics'
+}
 
 # The rows run side by side, because they mostly wait for timeouts.
 # CONCLAVE_MATRIX_FAULTS selects rows by name, separated by commas.

@@ -62,6 +62,8 @@ step_kinds! {
     DatabaseAccepted = "database_accepted",
     DatabaseUpgraded = "database_upgraded",
     BrokerReset = "broker_reset",
+    /// A node's InfluxDB continued without damaged files.
+    MetricsLost = "metrics_lost",
     RaftStateDiscarded = "raft_state_discarded",
 }
 

@@ -129,6 +129,8 @@ pub struct ServerDetails {
     /// The number of consecutive failures.
     pub failures: u32,
     pub last_failure: Option<String>,
+    /// When the server last gave up damaged files, if that was after the manager's start.
+    pub data_lost_at: Option<Timestamp>,
 }
 
 /// The part of a node's configuration that must be the same on all nodes.

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,6 +16,7 @@ use conclave_net::MemberKeys;
 use conclave_runtime::Tasks;
 use conclave_testkit::{free_port, wait_until};
 use conclave_testkit_broker::TestBroker;
+use futures::StreamExt;
 use tokio::sync::{mpsc, watch};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -120,6 +122,7 @@ async fn messages_go_through_a_broker_and_survive_its_crash() {
     let unacknowledged = next(&mut deliveries).await;
     broker.crash().await;
     assert_eq!(broker.broker().status().borrow().restarts, 1);
+    assert_eq!(broker.broker().starts().data_lost_at(), None);
     receive_all(&mut deliveries, 10..40, |delivery| {
         delivery.session > unacknowledged.session
     })
@@ -295,4 +298,80 @@ async fn low_memory_is_reported_without_publishers() {
     broker.call_erlang("vm_memory_monitor set_vm_memory_high_watermark [{absolute, 500000000}]");
     assert_eq!((broker.wait_for_cause(false).await, broker.pid()), (None, pid));
     broker.stop().await;
+}
+
+/// Lists the files below a directory in a fixed order.
+fn files_in(dir: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in dir.read_dir().unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            files.extend(files_in(&path));
+        } else {
+            files.push(path);
+        }
+    }
+    files.sort();
+    files
+}
+
+fn damage(file: &Path, kind: &str) {
+    match kind {
+        "empty" => std::fs::write(file, "").unwrap(),
+        "zeroed" => std::fs::write(file, vec![0; std::fs::read(file).unwrap().len()]).unwrap(),
+        _ => std::fs::remove_file(file).unwrap(),
+    }
+}
+
+async fn check_round_trip(broker: &TestBroker) {
+    let tasks = Tasks::new("test");
+    let sender = publisher(vec![broker.address()], broker.access(), &tasks).await;
+    publish_confirmed(&sender, 0..2).await;
+    receive_all(&mut consume(broker, &tasks), 0..2, |_| true).await;
+    tasks.stop(TIMEOUT).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_that_cannot_start_with_its_files_gets_new_ones() {
+    let broker = TestBroker::start().await;
+    let zero_all = |dir: &Path| files_in(dir).iter().for_each(|file| damage(file, "zeroed"));
+    broker.crash_with_damage(zero_all).await;
+    assert!(broker.broker().starts().data_lost_at().is_some());
+    assert!(!files_in(&broker.dir().join("rabbitmq/mnesia/damaged")).is_empty());
+    check_round_trip(&broker).await;
+    broker.stop().await;
+}
+
+/// Starts a broker that has a queued message, and lists the files of its data.
+async fn start_with_message() -> (TestBroker, Vec<PathBuf>) {
+    let broker = TestBroker::start().await;
+    let tasks = Tasks::new("test");
+    let sender = publisher(vec![broker.address()], broker.access(), &tasks).await;
+    publish_confirmed(&sender, 5..6).await;
+    tasks.stop(TIMEOUT).await;
+    let files = files_in(&broker.dir().join("rabbitmq/mnesia"));
+    (broker, files)
+}
+
+async fn check_return_after_damage((number, kind): (usize, &str)) {
+    let (broker, files) = start_with_message().await;
+    // The server writes some files only after a while, so their number varies.
+    let file = &files[number % files.len()];
+    eprintln!("{kind}: {}", file.display());
+    broker.crash_with_damage(|_| damage(file, kind)).await;
+    check_round_trip(&broker).await;
+    let is_replaced = broker.broker().starts().data_lost_at().is_some();
+    eprintln!("returned (new files: {is_replaced}) after {kind}: {}", file.display());
+    broker.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `damaged-servers`; it starts RabbitMQ hundreds of times"]
+async fn a_broker_returns_whichever_file_is_empty_zeroed_or_missing() {
+    let (broker, files) = start_with_message().await;
+    broker.stop().await;
+    assert!(files.len() > 10, "{files:?}");
+    let cases = (0..files.len()).flat_map(|number| ["empty", "zeroed", "missing"].map(|kind| (number, kind)));
+    let cases = futures::stream::iter(cases);
+    cases.for_each_concurrent(6, check_return_after_damage).await;
 }

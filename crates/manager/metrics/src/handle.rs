@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use conclave_executor::Executor;
 use conclave_messaging::{BrokerAddress, BrokerCredentials};
 use conclave_net::NodeIdentity;
-use conclave_runtime::process::StartMonitor;
+use conclave_runtime::process::{ServerFiles, StartMonitor};
 use conclave_runtime::{Live, Tasks};
 use conclave_status::details::MetricsDetails;
 use conclave_store::Store;
@@ -50,7 +50,11 @@ pub struct MetricsOptions {
     pub internal_port: u16,
     /// Names of the managers that are alive.
     pub live: watch::Receiver<Vec<String>>,
+    pub record_loss: RecordLoss,
 }
+
+/// Records what a node is about to give up, and the evidence. An error prevents the step.
+pub type RecordLoss = Box<dyn Fn(&str, &str) -> std::io::Result<()> + Send + Sync>;
 
 /// Selects the metrics that a query reads.
 #[derive(Debug, Clone, Copy)]
@@ -66,6 +70,7 @@ pub struct Metrics {
     pub(crate) options: MetricsOptions,
     pub(crate) influx: Influx,
     pub(crate) starts: StartMonitor,
+    pub(crate) files: ServerFiles,
     pub(crate) pending: WriteBuffer,
     pub(crate) watches: Mutex<Watches>,
     /// An async mutex, because it is held while thousands of series are scanned and threads that serve requests must
@@ -99,9 +104,11 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Metrics {
     /// Returns a handle without starting InfluxDB. Queries fail as they do while InfluxDB is down.
     pub fn unstarted(options: MetricsOptions) -> Arc<Self> {
+        let starts = StartMonitor::default();
         Arc::new(Self {
             influx: Influx::new(&options),
-            starts: StartMonitor::default(),
+            files: ServerFiles::new(options.dir.clone(), starts.clone()),
+            starts,
             options,
             pending: WriteBuffer::default(),
             watches: Mutex::default(),

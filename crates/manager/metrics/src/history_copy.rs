@@ -1,6 +1,6 @@
 //! Copies the earlier metrics from another node into a new InfluxDB (docs/applications/metrics.md#new-nodes).
 //!
-//! A progress file exists from before the creation of InfluxDB's directory until the end of the copy. Any step can be
+//! A progress file exists from before InfluxDB's first start until the end of the copy. Any step can be
 //! repeated, because a point that is written twice is stored once.
 
 use std::collections::BTreeSet;
@@ -67,13 +67,20 @@ impl Metrics {
         self.options.dir.with_extension("history.json")
     }
 
-    /// Makes the copy due if InfluxDB has no directory yet, or if an earlier copy is unfinished.
+    /// Makes the copy due if InfluxDB has no catalog yet, or if an earlier copy is unfinished.
     pub(crate) fn note_missing_history(&self) -> std::io::Result<()> {
         let file = self.history_progress_file();
         if !self.options.dir.join("meta").try_exists()? {
-            CopyProgress::default().store(&file)?;
+            return self.require_history_copy();
         }
         self.is_copying_history.store(file.try_exists()?, Relaxed);
+        Ok(())
+    }
+
+    /// Makes a copy of the whole history due.
+    pub(crate) fn require_history_copy(&self) -> std::io::Result<()> {
+        CopyProgress::default().store(&self.history_progress_file())?;
+        self.is_copying_history.store(true, Relaxed);
         Ok(())
     }
 

@@ -7,6 +7,7 @@
 //! This crate must not depend on authorization of reads or on HTTP routes.
 
 mod auto_heal;
+mod damage;
 mod firing;
 mod handle;
 mod heal_cache;
@@ -25,13 +26,13 @@ mod rollup_sync;
 mod rows;
 mod samples;
 mod scrape;
-mod series_index;
 mod server;
+mod server_files;
 mod watch;
 mod write_buffer;
 mod writer;
 
-pub use handle::{Metrics, MetricsOptions, MetricsScope};
+pub use handle::{Metrics, MetricsOptions, MetricsScope, RecordLoss};
 pub use history_protocol::{HISTORY_PATH, HistoryRequest};
 pub use influx::{MetricsError, ResponseFormat};
 pub use scrape::MetricMetadata;

@@ -1,14 +1,13 @@
 //! Supervises this node's `influxd`. It stops with the manager, because it starts quickly and the brokers buffer points
 //! in the meantime.
 
-use std::os::unix::fs::DirBuilderExt;
 use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_runtime::account::Account;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
-use conclave_runtime::process::Process;
+use conclave_runtime::process::{Process, TRIAL_DIR};
 use conclave_runtime::{Retry, Tasks, progress};
 use tokio::process::{Child, Command};
 
@@ -50,13 +49,14 @@ pub(crate) enum ServerState {
     Failed(String),
 }
 
-/// Returns the InfluxDB configuration. Paths are relative to its data directory.
-fn config() -> String {
+/// Returns the InfluxDB configuration. Paths are relative to its data directory, and so is `root`.
+fn config(root: &str) -> String {
     format!(
         "# Written by Conclave before each start; changes are lost.\n\
          reporting-enabled = false\nreporting-disabled = true\nbind-address = \"{UNREACHABLE_ADDRESS}\"\n\
-         [meta]\ndir = \"meta\"\n\
-         [data]\ndir = \"data\"\nwal-dir = \"wal\"\nquery-log-enabled = false\ncache-max-memory-size = \"512m\"\n\
+         [meta]\ndir = \"{root}/meta\"\n\
+         [data]\ndir = \"{root}/data\"\nwal-dir = \"{root}/wal\"\n\
+         query-log-enabled = false\ncache-max-memory-size = \"512m\"\n\
          max-series-per-database = {MAX_SERIES}\n\
          [coordinator]\nquery-timeout = \"30s\"\nmax-concurrent-queries = 32\nmax-select-buckets = 100000\n\
          [monitor]\nstore-enabled = false\n[subscriber]\nenabled = false\n[continuous_queries]\nenabled = false\n\
@@ -106,6 +106,13 @@ fn is_installed() -> bool {
 struct Server {
     child: Child,
     process: Process,
+}
+
+impl Server {
+    fn new(child: Child) -> std::io::Result<Self> {
+        let process = Process::from_child(&child)?;
+        Ok(Self { child, process })
+    }
 }
 
 /// Starts the server or pings it in each round.
@@ -161,17 +168,10 @@ impl Metrics {
         tasks.spawn_job(job, supervisor);
     }
 
-    async fn spawn(&self) -> std::io::Result<Child> {
-        let _starting = self.starts.starting();
-        let version = run_probe(PROGRAM, &["version"]).await?;
-        check_version(&String::from_utf8_lossy(&version.stdout))?;
+    /// Spawns a server that keeps its files in `root`, which is relative to its directory.
+    async fn spawn(&self, root: &str) -> std::io::Result<Child> {
         let dir = &self.options.dir;
         let account = Account::for_children(&self.options.account).map_err(std::io::Error::other)?;
-        self.note_missing_history()?;
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        account.chown(dir).map_err(std::io::Error::other)?;
-        let server_dir = dir.clone();
-        tokio::task::spawn_blocking(move || crate::series_index::remove_damaged(&server_dir)).await??;
         // InfluxDB needs no network, so it runs in its own network namespace where possible.
         let is_isolated = match run_probe("unshare", &["--net", "true"]).await {
             Err(error) if error.kind() == std::io::ErrorKind::TimedOut => return Err(error),
@@ -188,7 +188,7 @@ impl Metrics {
                 .arg("--clear-groups");
         }
         let config_path = std::path::absolute(dir.with_extension("conf"))?;
-        std::fs::write(&config_path, config())?;
+        std::fs::write(&config_path, config(root))?;
         account.chown(&config_path).map_err(std::io::Error::other)?;
         command
             .args([PROGRAM, "run", "-config"])
@@ -216,18 +216,53 @@ impl Metrics {
     }
 
     /// Starts and initializes a server.
-    async fn launch(&self) -> Result<Server, String> {
+    async fn launch(self: &Arc<Self>) -> Result<Server, String> {
+        let _starting = self.starts.starting();
         let not_started = |error| format!("InfluxDB cannot be started in {}: {error}", self.options.dir.display());
-        let mut child = self.spawn().await.map_err(not_started)?;
-        let process = Process::from_child(&child).map_err(|error| format!("failed to monitor InfluxDB: {error}"))?;
-        tokio::select! {
-            initialized = self.initialize_server(process) => initialized?,
-            reason = self.wait_for_exit(&mut child) => return Err(reason),
-            never = self.report_slow_start() => match never {},
+        self.prepare_start().await.map_err(not_started)?;
+        let mut server = Server::new(self.spawn(".").await.map_err(not_started)?).map_err(not_started)?;
+        if let Err(reason) = self.wait_until_initialized(&mut server).await {
+            let exit_status = server.child.try_wait().map_err(not_started)?;
+            self.files.record_failed_start(exit_status);
+            return Err(reason);
         }
+        self.run_blocking(Self::keep_files).await.map_err(not_started)?;
         self.starts.record_ready();
         self.influx.state.send_replace(ServerState::Running);
-        Ok(Server { child, process })
+        Ok(server)
+    }
+
+    async fn prepare_start(self: &Arc<Self>) -> std::io::Result<()> {
+        let version = run_probe(PROGRAM, &["version"]).await?;
+        check_version(&String::from_utf8_lossy(&version.stdout))?;
+        let needs_trial = self.run_blocking(Self::prepare_files).await?;
+        if !needs_trial {
+            return Ok(());
+        }
+        let mut server = Server::new(self.spawn(TRIAL_DIR).await?)?;
+        let has_passed = self.wait_until_initialized(&mut server).await.is_ok();
+        if server.child.try_wait()?.is_none() {
+            server.child.kill().await?;
+        }
+        tracing::info!(has_passed, "tried InfluxDB with new files");
+        self.run_blocking(move |metrics| metrics.files.record_trial(has_passed))
+            .await
+    }
+
+    async fn run_blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> std::io::Result<T> + Send + 'static,
+    ) -> std::io::Result<T> {
+        let metrics = Arc::clone(self);
+        tokio::task::spawn_blocking(move || work(&metrics)).await?
+    }
+
+    async fn wait_until_initialized(&self, server: &mut Server) -> Result<(), String> {
+        tokio::select! {
+            initialized = self.initialize_server(server.process) => initialized,
+            reason = self.wait_for_exit(&mut server.child) => Err(reason),
+            never = self.report_slow_start() => match never {},
+        }
     }
 
     async fn report_slow_start(&self) -> std::convert::Infallible {
@@ -238,7 +273,6 @@ impl Metrics {
     }
 
     async fn initialize_server(&self, process: Process) -> Result<(), String> {
-        let _starting = self.starts.starting();
         let mut last_error = String::new();
         let retry = Retry::<MetricsError>::with_backoff(READY_POLL_INTERVAL, PING_INTERVAL);
         let initialized = retry.until_ok(|| self.influx.initialize(), |error| last_error = error.to_string());

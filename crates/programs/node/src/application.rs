@@ -8,12 +8,12 @@ use axum::Router;
 use conclave_agent_manager::{AgentManager, AgentManagerOptions, AgentNetworks};
 use conclave_auth::{Authenticator, Ldap, Oidc};
 use conclave_config::{NodeConfig, StatusContract};
-use conclave_consensus::StateLog;
+use conclave_consensus::{IrreversibleStep, StateLog, StepKind};
 use conclave_executor::{Executor, ExecutorOptions};
 use conclave_fileserver::FileServer;
 use conclave_filesync::FileSync;
 use conclave_messaging::{BrokerAddress, BrokerCredentials};
-use conclave_metrics::{Metrics, MetricsOptions};
+use conclave_metrics::{Metrics, MetricsOptions, RecordLoss};
 use conclave_net::NodeIdentity;
 use conclave_operations::Sandboxes;
 use conclave_plugins::PluginEnvironments;
@@ -192,12 +192,21 @@ fn start_metrics(
         status_port: config.ports.status,
         internal_port: config.ports.internal,
         live: cluster.live_managers.clone(),
+        record_loss: metric_loss_recorder(inputs.identity.name.clone(), config.data_dir.clone()),
     };
     if config.testing.database_only {
         Metrics::unstarted(options)
     } else {
         Metrics::start(options, inputs.tasks)
     }
+}
+
+fn metric_loss_recorder(name: String, data_dir: PathBuf) -> RecordLoss {
+    Box::new(move |lost, evidence| {
+        let action = format!("{name} gives up {lost} of its InfluxDB, and copies what other nodes have");
+        let step = IrreversibleStep::new(StepKind::MetricsLost, &name, &action, evidence);
+        step.queue(&data_dir).map_err(std::io::Error::other)
+    })
 }
 
 /// The REST API, before any port serves it.

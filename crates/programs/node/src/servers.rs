@@ -18,24 +18,31 @@ pub(crate) struct Servers {
 impl Servers {
     /// Returns the cause if a server is in a restart loop, and the status of each server.
     pub(crate) fn health(&self) -> (Option<Problem>, BTreeMap<String, ServerDetails>) {
-        let mut details = BTreeMap::from([
-            ("rabbitmq", self.rabbitmq.status()),
-            ("influxdb", self.influxdb.status()),
-            ("worker", self.worker.status()),
+        let mut monitors = BTreeMap::from([
+            ("rabbitmq", &self.rabbitmq),
+            ("influxdb", &self.influxdb),
+            ("worker", &self.worker),
         ]);
         if let Some(postgres) = &self.postgres {
-            details.insert("postgres", postgres.status());
+            monitors.insert("postgres", postgres);
         }
-        let looping = details.iter().filter(|(_, status)| status.is_restart_loop());
-        let causes: Vec<String> = looping.map(|(name, status)| describe_loop(name, status)).collect();
+        let mut causes = Vec::new();
+        let mut details = BTreeMap::new();
+        for (name, monitor) in monitors {
+            let status = monitor.status();
+            if status.is_restart_loop() {
+                causes.push(describe_loop(name, &status));
+            }
+            let server = ServerDetails {
+                starting: status.starting,
+                failures: status.failures,
+                last_failure: status.last_failure,
+                data_lost_at: monitor.data_lost_at(),
+            };
+            details.insert(name.to_owned(), server);
+        }
         let problem = (!causes.is_empty()).then(|| (CauseCode::RestartLoop, causes.join("; ")));
-        (
-            problem,
-            details
-                .into_iter()
-                .map(|(name, status)| (name.to_owned(), to_details(status)))
-                .collect(),
-        )
+        (problem, details)
     }
 }
 
@@ -45,12 +52,4 @@ fn describe_loop(name: &str, status: &StartStatus) -> String {
         "{name} is in a restart loop after {} failures: {reason}",
         status.failures
     )
-}
-
-fn to_details(status: StartStatus) -> ServerDetails {
-    ServerDetails {
-        starting: status.starting,
-        failures: status.failures,
-        last_failure: status.last_failure,
-    }
 }

@@ -16,6 +16,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The supervisor replaces damaged files after two failed starts, each of which can stall for minutes.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(600);
 const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
 /// A broker on free ports of 127.0.0.1, with its files in a temporary directory. [`TestBroker::stop`] shuts it down. If
@@ -126,6 +128,22 @@ impl TestBroker {
             .map(|result| result.is_ok());
         assert_eq!(outcome.ok(), Some(true), "the broker was not restarted");
         self.wait_running().await;
+    }
+
+    /// Simulates a power cut that damages files, and waits until a new server accepts messages.
+    ///
+    /// # Panics
+    /// If that takes more than ten minutes.
+    pub async fn crash_with_damage(&self, damage: impl FnOnce(&Path)) {
+        let pid = self.pid();
+        kill(Pid::from_raw(pid), Signal::SIGSTOP).expect("failed to suspend the broker");
+        damage(self.dir());
+        kill(Pid::from_raw(pid), Signal::SIGKILL).expect("failed to kill the broker");
+        let mut status = self.broker.status();
+        let is_replaced = |other: i32| other != pid;
+        let running = status.wait_for(|now| now.state == BrokerState::Running && now.pid.is_some_and(is_replaced));
+        let has_returned = tokio::time::timeout(REPAIR_TIMEOUT, running).await.is_ok();
+        assert!(has_returned, "{:?}", *self.broker.status().borrow());
     }
 
     /// Starts a second supervisor for the server, like a manager that restarts after being killed. The old supervisor

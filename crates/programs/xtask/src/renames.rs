@@ -3,7 +3,7 @@
 use std::path::Path;
 
 /// The files that may rename, each with the reason why it publishes nothing that is unsynced.
-const EXCEPTIONS: [(&str, &str); 14] = [
+const EXCEPTIONS: [(&str, &str); 16] = [
     ("base/runtime/src/durable.rs", "it is the routine"),
     (
         "cluster/wal/src/disk.rs",
@@ -30,6 +30,8 @@ const EXCEPTIONS: [(&str, &str); 14] = [
         "PostgreSQL's programs have synced the directory",
     ),
     ("consensus/src/repair.rs", "it moves damaged data aside"),
+    ("runtime/src/process/server_files.rs", "it moves damaged data aside"),
+    ("metrics/src/server_files.rs", "it moves damaged data aside"),
     ("operations/src/directories.rs", "it moves a directory to the trash"),
     ("operations/src/scripts/supervisor.rs", "it rotates a log"),
     ("agent/src/log_file.rs", "it rotates a log"),

@@ -1,5 +1,6 @@
 //! A new node receives the earlier metrics, and its console plots them (docs/applications/metrics.md).
 
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -143,6 +144,54 @@ async fn metrics_survive_a_power_cut_that_zeroes_the_series_index() {
     let read = || query(&api, "_managers", "SELECT value FROM earlier");
     let series = wait_for("the restarted InfluxDB", TIMEOUT, read).await;
     assert_eq!(series[0]["values"][0][1].as_f64(), Some(7.0), "{series}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `damaged-servers`; it needs two complete nodes"]
+async fn a_node_gives_up_damaged_metrics_and_copies_them_again() {
+    let test = TestCluster::one().await;
+    let first = test.api(1);
+    wait_for("InfluxDB", TIMEOUT, || query(&first, "_managers", "SHOW MEASUREMENTS")).await;
+    write_points(&test, "earlier value=7");
+    test.cluster.join(2, &Map::new(), &Quiet).await.unwrap();
+    test.cluster.start(2).await.unwrap();
+    let second = test.api(2);
+    let read = || async {
+        query(&second, "_managers", "SELECT value FROM earlier")
+            .await
+            .filter(Value::is_array)
+    };
+    wait_for("the first copy", TIMEOUT, read).await;
+
+    let dir = test.cluster.node(2).data_dir.join("influxdb");
+    let catalog = dir.join("meta/meta.db");
+    let first_entry = |dir: &Path| dir.read_dir().unwrap().next().unwrap().unwrap().path();
+    for damage in ["empty catalog", "zeroed catalog", "missing catalog", "zeroed points"] {
+        test.stop(2).await;
+        match damage {
+            "empty catalog" => std::fs::write(&catalog, "").unwrap(),
+            "zeroed catalog" => std::fs::write(&catalog, [0; 512]).unwrap(),
+            "missing catalog" => std::fs::remove_file(&catalog).unwrap(),
+            _ => {
+                let mut databases = dir.join("data").read_dir().unwrap().map(|entry| entry.unwrap().path());
+                let database = databases.find(|path| path.join("autogen").exists()).unwrap();
+                let shard = first_entry(&database.join("autogen"));
+                std::fs::write(shard.join("000000001-000000001.tsm"), [0; 512]).unwrap();
+                std::fs::remove_dir_all(dir.join("wal")).unwrap();
+            }
+        }
+        let started = conclave_runtime::clock::now();
+        test.cluster.start(2).await.unwrap();
+        let series = wait_for(damage, TIMEOUT, read).await;
+        assert_eq!(series[0]["values"][0][1].as_f64(), Some(7.0), "{damage}: {series}");
+        let reports_loss = |status: &Value| {
+            let server = &status["nodes"][1]["report"]["parts"]["servers"]["details"]["influxdb"];
+            let time = server["data_lost_at"].as_str();
+            time.is_some_and(|time| time.parse::<jiff::Timestamp>().unwrap() > started)
+        };
+        test.wait_for_status(2, damage, reports_loss).await;
+    }
+    assert!(dir.join("damaged/data").exists());
 }
 
 fn check_history_needs_a_member(test: &TestCluster) {

@@ -9,6 +9,7 @@ mod activity;
 mod memory;
 mod proc;
 mod progress;
+mod server_files;
 mod start_monitor;
 
 use std::ffi::OsStr;
@@ -27,6 +28,7 @@ use tokio::time::Instant;
 pub use memory::machine_memory;
 pub use nix::sys::signal::Signal;
 pub use progress::Stalled;
+pub use server_files::{DAMAGED_DIR, Preparation, ServerFiles, TRIAL_DIR};
 pub use start_monitor::{StartGuard, StartMonitor, StartStatus};
 
 /// The highest useful limit on open files.

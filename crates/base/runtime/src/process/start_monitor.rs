@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -31,6 +32,7 @@ impl StartStatus {
 struct History {
     status: StartStatus,
     ready_since: Option<Instant>,
+    data_lost_at: Option<Timestamp>,
 }
 
 impl History {
@@ -73,6 +75,16 @@ impl StartMonitor {
         self.0.send_modify(|history| {
             history.ready_since.get_or_insert_with(Instant::now);
         });
+    }
+
+    /// Records that the server continues without damaged files.
+    pub fn record_data_loss(&self) {
+        let now = crate::clock::now();
+        self.0.send_modify(|history| history.data_lost_at = Some(now));
+    }
+
+    pub fn data_lost_at(&self) -> Option<Timestamp> {
+        self.0.borrow().data_lost_at
     }
 
     pub fn status(&self) -> StartStatus {

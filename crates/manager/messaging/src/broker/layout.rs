@@ -17,6 +17,7 @@ pub(crate) struct Layout {
     /// The file that identifies the server's process. It is outside the home directory, so that the server's account
     /// cannot choose which process the manager signals.
     pub(crate) process_file: PathBuf,
+    data_dir: PathBuf,
 }
 
 impl Layout {
@@ -24,17 +25,27 @@ impl Layout {
         Self {
             base: data_dir.join("rabbitmq"),
             process_file: data_dir.join("rabbitmq.json"),
+            data_dir: data_dir.join("rabbitmq/mnesia"),
+        }
+    }
+
+    pub(crate) fn with_data_dir(&self, data_dir: PathBuf) -> Self {
+        Self {
+            data_dir,
+            ..self.clone()
         }
     }
 
     /// Returns the server's data directory.
     pub(crate) fn data_dir(&self) -> PathBuf {
-        self.base.join("mnesia")
+        self.data_dir.clone()
     }
 
     /// Returns the directory of the RabbitMQ installation that wrote the data, if it is known.
     pub(crate) fn written_by(&self) -> Option<PathBuf> {
-        std::fs::read_to_string(self.written_by_file()).ok().map(PathBuf::from)
+        let text = std::fs::read_to_string(self.written_by_file()).ok()?;
+        // A power cut can have emptied or zeroed the file.
+        (!text.trim_matches('\0').is_empty()).then(|| text.into())
     }
 
     fn written_by_file(&self) -> PathBuf {
@@ -63,7 +74,7 @@ impl Layout {
             std::fs::remove_dir_all(self.data_dir()).map_err(MessagingError::file("remove", self.data_dir()))?;
         }
         let file = self.written_by_file();
-        std::fs::write(&file, home.as_os_str().as_encoded_bytes()).map_err(MessagingError::file("write", &file))
+        durable::write(&file, home.as_os_str().as_encoded_bytes(), 0o644).map_err(MessagingError::file("write", &file))
     }
 
     /// Returns the server's log directory.

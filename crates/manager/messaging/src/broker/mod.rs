@@ -8,6 +8,7 @@
 //! No other component waits for the broker. [`BrokerStatus`] reports any problem and its cause.
 
 mod accounts;
+mod files;
 mod installation;
 mod job;
 mod layout;
@@ -17,6 +18,7 @@ mod watchdog;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -24,7 +26,7 @@ use std::time::Duration;
 use conclave_net::NodeIdentity;
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
-use conclave_runtime::process::{Process, StartMonitor};
+use conclave_runtime::process::{Process, ServerFiles, StartMonitor};
 pub use conclave_status::details::{BrokerState, BrokerStatus};
 use tokio::process::Child;
 use tokio::sync::{Notify, watch};
@@ -79,7 +81,7 @@ pub struct BrokerOptions {
     /// Delays the start of a new server until this becomes true, for a few seconds at most. On a small machine, a
     /// starting broker takes CPU time away from the services that users are waiting for.
     pub start_after: Option<watch::Receiver<bool>>,
-    /// Records that the queues are about to be deleted, with the evidence. An error prevents the deletion.
+    /// Records that the queues are about to be given up, with the evidence. An error prevents that.
     pub record_reset: fn(&BrokerOptions, &str) -> std::io::Result<()>,
 }
 
@@ -114,14 +116,18 @@ impl Broker {
         };
         let (status_sender, status) = watch::channel(BrokerStatus::default());
         let keep_running = Arc::new(AtomicBool::new(false));
+        let layout = Layout::new(&options.data_dir);
+        let starts = StartMonitor::default();
         let task = Supervisor {
             keep_running: Arc::clone(&keep_running),
-            layout: Layout::new(&options.data_dir),
+            files: Arc::new(ServerFiles::new(layout.data_dir(), starts.clone())),
+            layout,
             access: BrokerCredentials::for_managers(&options.identity),
             address: address.clone(),
             options: options.clone(),
             status: status_sender,
-            starts: StartMonitor::default(),
+            starts,
+            has_worked: AtomicBool::new(false),
             health_check_passed: Notify::new(),
         };
         let broker = Self {
@@ -169,6 +175,9 @@ pub fn installed_rabbitmq(
 struct Supervisor {
     options: BrokerOptions,
     layout: Layout,
+    files: Arc<ServerFiles>,
+    /// Whether the current server process has passed a health check.
+    has_worked: AtomicBool,
     access: BrokerCredentials,
     address: BrokerAddress,
     status: watch::Sender<BrokerStatus>,
@@ -216,18 +225,23 @@ impl Supervisor {
             status.pid = Some(server.process.pid);
         });
         let is_new = child.is_some();
+        let mut exit_status = None;
+        self.has_worked.store(false, Ordering::Relaxed);
         let reason = tokio::select! {
-            exit_status = wait_for_exit(&server, child) => MessagingError::Exited {
-                exit_status,
-                log_excerpt: self.layout.exit_log_excerpt(),
-                log: self.layout.log_file(),
-            },
+            status = wait_for_exit(&server, child) => {
+                exit_status = status;
+                MessagingError::Exited {
+                    exit_status: status.map(|status| format!(" ({status})")).unwrap_or_default(),
+                    log_excerpt: self.layout.exit_log_excerpt(),
+                    log: self.layout.log_file(),
+                }
+            }
             error = self.monitor(server.process, start, is_new) => {
                 // The server is running but not responding.
                 server.stop(STOP_GRACE_PERIOD).await;
                 error
             }
-            error = watchdog::wait_for_lasting_failure(&self.status, is_new) => {
+            error = watchdog::wait_for_lasting_failure(&self.status, watchdog::wait_for_boot(&self.address)) => {
                 server.stop(STOP_GRACE_PERIOD).await;
                 error
             }
@@ -238,6 +252,9 @@ impl Supervisor {
                 MessagingError::PasswordRotated
             }
         };
+        if !self.has_worked.load(Ordering::Relaxed) {
+            self.files.record_failed_start(exit_status);
+        }
         self.status.send_modify(|status| status.pid = None);
         reason
     }
@@ -288,15 +305,7 @@ impl Supervisor {
         let programs = Installation::find(self.options.rabbitmq_dir.as_deref(), &self.layout)?;
         self.status
             .send_modify(|status| status.newer_version.clone_from(&programs.newer));
-        let identity = &self.options.identity;
-        let endpoints = Endpoints {
-            addresses: &self.options.addresses,
-            amqps: self.options.port,
-            distribution: self.options.distribution,
-            management: self.options.management,
-        };
-        let salt = salt(identity);
-        let launch = LaunchSettings::new(&self.layout, &programs, endpoints, MANAGER_USER, password, salt);
+        let launch = self.launch_settings(&self.layout, &programs, password);
         let running = Server::find_running(&self.layout);
         match (StartupAction::decide(running.as_ref(), &launch.fingerprint()), running) {
             (StartupAction::Adopt, Some(server)) => {
@@ -316,17 +325,7 @@ impl Supervisor {
             _ => {}
         }
         self.check_ports()?;
-        if let Some(previous) = self.layout.other_writer(&programs.home) {
-            let evidence = format!(
-                "{} wrote the queues, and {} runs now",
-                previous.display(),
-                programs.home.display()
-            );
-            let recorded = (self.options.record_reset)(&self.options, &evidence);
-            recorded.map_err(MessagingError::file("record the reset of", self.layout.data_dir()))?;
-        }
-        self.layout.switch_installation(&programs.home)?;
-        self.layout.prepare(identity, &account)?;
+        self.prepare_files(&programs, &account, password).await?;
         let (server, child) = Server::start(&self.layout, &programs, &launch, &account)?;
         tracing::info!(
             pid = server.process.pid,
@@ -334,6 +333,17 @@ impl Supervisor {
             "rabbitmq-server started"
         );
         Ok((server, Some(child)))
+    }
+
+    fn launch_settings(&self, layout: &Layout, programs: &Installation, password: &str) -> LaunchSettings {
+        let endpoints = Endpoints {
+            addresses: &self.options.addresses,
+            amqps: self.options.port,
+            distribution: self.options.distribution,
+            management: self.options.management,
+        };
+        let salt = salt(&self.options.identity);
+        LaunchSettings::new(layout, programs, endpoints, MANAGER_USER, password, salt)
     }
 
     /// Checks that the ports are free. The server's own error for a port in use is a page-long Erlang report.
@@ -421,6 +431,9 @@ impl Supervisor {
                 Err(error) => break error.to_string(),
             }
             self.health_check_passed.notify_one();
+            if !self.has_worked.swap(true, Ordering::Relaxed) {
+                self.keep_files().await;
+            }
             tokio::select! {
                 why = &mut lost => break why,
                 () = tokio::time::sleep(HEALTH_CHECK_INTERVAL) => {}
@@ -436,16 +449,13 @@ impl Supervisor {
     }
 }
 
-/// Waits for the server to exit. Returns its exit status for an error message, or an empty string if that is unknown.
-async fn wait_for_exit(server: &Server, child: Option<Child>) -> String {
+/// Waits for the server to exit. Returns its exit status, unless that is unknown.
+async fn wait_for_exit(server: &Server, child: Option<Child>) -> Option<ExitStatus> {
     let Some(mut child) = child else {
         server.exited().await;
-        return String::new();
+        return None;
     };
-    match child.wait().await {
-        Ok(status) => format!(" ({status})"),
-        Err(_) => String::new(),
-    }
+    child.wait().await.ok()
 }
 
 /// Returns the password salt. It differs between clusters, but stays the same across restarts.

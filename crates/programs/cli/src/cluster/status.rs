@@ -173,6 +173,21 @@ fn newer_versions(report: &NodeReport) -> impl Iterator<Item = String> {
         .chain(rabbitmq.map(|version| describe("RabbitMQ", version, "rabbitmq_dir")))
 }
 
+/// Describes what the servers of a node have given up.
+fn lost_server_data(report: &NodeReport) -> Vec<String> {
+    let servers = report.parts.servers.as_ref().and_then(|part| part.details.as_ref());
+    let mut lines = Vec::new();
+    for (server, data) in [("rabbitmq", "the queues of RabbitMQ"), ("influxdb", "stored metrics")] {
+        if let Some(time) = servers.and_then(|servers| servers.get(server)?.data_lost_at) {
+            let node = &report.name;
+            lines.push(format!(
+                "{node} gave up {data} at {time:.0}, because files were damaged"
+            ));
+        }
+    }
+    lines
+}
+
 /// Formats the status with one line per node, followed by the problems.
 fn format_status(status: &ClusterStatus) -> String {
     let mut lines = vec![format!(
@@ -191,6 +206,7 @@ fn format_status(status: &ClusterStatus) -> String {
     lines.extend(status.virtual_ip.as_ref().map(VirtualIpStatus::describe));
     lines.extend(status.upgrade.as_ref().map(UpgradeStatus::describe));
     lines.extend(status.reports().flat_map(newer_versions));
+    lines.extend(status.reports().flat_map(lost_server_data));
     lines.extend(status.reports().filter_map(kept_wal));
     lines.push(format!(
         "nodes that can fail without stopping writes: {}",

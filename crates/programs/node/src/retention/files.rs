@@ -8,9 +8,12 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use conclave_config::Retention;
 use conclave_runtime::durable::{self, Durability, FileOptions};
+use conclave_runtime::process::DAMAGED_DIR;
 use jiff::{SignedDuration, Timestamp};
 
 const QUARANTINES: [&str; 2] = ["files/quarantine", "files/damaged"];
+/// The data directories of the servers that set damaged files aside.
+const SERVER_DIRS: [&str; 2] = ["rabbitmq/mnesia", "influxdb"];
 /// The servers keep these open for appending. RabbitMQ rotates its own log.
 const SERVER_LOGS: [&str; 2] = ["postgres/postgres.log", "influxdb.log"];
 /// The end of a rotated log that is kept.
@@ -32,6 +35,10 @@ pub(super) fn expire(data_dir: &Path, periods: &Retention, now: Option<Timestamp
     let cutoff = now - SignedDuration::from_hours(24 * i64::from(periods.diagnostics_days));
     for dir in QUARANTINES.map(|dir| data_dir.join(dir)) {
         let removed = unless_missing(remove_older(&dir, cutoff));
+        removed.with_context(|| format!("clean up {}", dir.display()))?;
+    }
+    for dir in SERVER_DIRS.map(|dir| data_dir.join(dir).join(DAMAGED_DIR)) {
+        let removed = unless_missing(remove_if_older(&dir, cutoff));
         removed.with_context(|| format!("clean up {}", dir.display()))?;
     }
     Ok(())
@@ -57,11 +64,15 @@ fn unless_missing(result: io::Result<()>) -> io::Result<()> {
 
 fn remove_older(dir: &Path, cutoff: Timestamp) -> io::Result<()> {
     for entry in dir.read_dir()? {
-        let entry = entry?;
-        // The move into quarantine has set this time, but not the time of the last modification.
-        if entry.metadata()?.ctime() < cutoff.as_second() {
-            conclave_runtime::remove_tree(&entry.path())?;
-        }
+        remove_if_older(&entry?.path(), cutoff)?;
+    }
+    Ok(())
+}
+
+fn remove_if_older(path: &Path, cutoff: Timestamp) -> io::Result<()> {
+    // The move into quarantine has set this time, but not the time of the last modification.
+    if path.symlink_metadata()?.ctime() < cutoff.as_second() {
+        conclave_runtime::remove_tree(path)?;
     }
     Ok(())
 }
@@ -97,6 +108,8 @@ mod tests {
         let log = dir.path().join("influxdb.log");
         std::fs::create_dir_all(quarantined.parent().unwrap()).unwrap();
         std::fs::write(&quarantined, "kept").unwrap();
+        let damaged = dir.path().join("influxdb/damaged");
+        std::fs::create_dir_all(&damaged).unwrap();
         std::fs::write(&log, "x".repeat(3 << 20) + "end").unwrap();
         let in_days = |days: i64| Some(conclave_runtime::clock::now() + SignedDuration::from_hours(24 * days));
 
@@ -120,6 +133,6 @@ mod tests {
         assert!(quarantined.exists(), "the operator has not released the lost entries");
         std::fs::remove_dir(&lost_entries).unwrap();
         expire(dir.path(), &periods, in_days(8)).unwrap();
-        assert!(!quarantined.exists());
+        assert!(!quarantined.exists() && !damaged.exists());
     }
 }

@@ -1,0 +1,70 @@
+//! Finds the damage to InfluxDB's files that makes no start fail with an error. All functions block.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+const SEGMENT_MAGIC: &[u8] = b"SSEG";
+const HASH_INDEX_MAGIC: &[u8] = b"SIDX";
+
+/// Removes each database's index if one of its files lacks its header. The server rebuilds it from its points.
+///
+/// InfluxDB 1.6 does not sync these files, so a power cut can zero them. The server then deadlocks during its start,
+/// and logs nothing.
+pub(crate) fn remove_damaged_indexes(server_dir: &Path) -> io::Result<()> {
+    for database in entries(&server_dir.join("data"))? {
+        let index = database.join("_series");
+        if is_damaged(&index)? {
+            tracing::warn!(path = %index.display(), "found a damaged series index; InfluxDB will rebuild it");
+            conclave_runtime::remove_tree(&index)?;
+        }
+    }
+    Ok(())
+}
+
+fn is_damaged(index: &Path) -> io::Result<bool> {
+    for partition in entries(index)? {
+        // A file with an extension is temporary, and the server ignores it.
+        for file in entries(&partition)?.iter().filter(|file| file.extension().is_none()) {
+            let mut magic = Vec::new();
+            File::open(file)?.take(4).read_to_end(&mut magic)?;
+            if magic != SEGMENT_MAGIC && magic != HASH_INDEX_MAGIC {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// Returns whether there are shards without the catalog that assigns them to databases. The server would number new
+/// shards from 1 again, and so give one tenant the shard of another.
+pub(crate) fn lacks_catalog(server_dir: &Path) -> io::Result<bool> {
+    Ok(!server_dir.join("meta/meta.db").try_exists()? && !shards(server_dir)?.is_empty())
+}
+
+/// Returns the files of points that the server has found unreadable during a start. It runs without them.
+pub(crate) fn rejected_point_files(server_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut rejected = Vec::new();
+    for shard in shards(server_dir)? {
+        let files = entries(&shard)?.into_iter();
+        rejected.extend(files.filter(|file| file.extension().is_some_and(|extension| extension == "bad")));
+    }
+    Ok(rejected)
+}
+
+fn shards(server_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut shards = Vec::new();
+    for database in entries(&server_dir.join("data"))? {
+        shards.extend(entries(&database.join("autogen"))?);
+    }
+    Ok(shards)
+}
+
+/// Lists a directory. A missing one, a file and a symbolic link have no entries.
+fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    match dir.symlink_metadata() {
+        Ok(metadata) if metadata.is_dir() => dir.read_dir()?.map(|entry| Ok(entry?.path())).collect(),
+        Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Err(error),
+        _ => Ok(Vec::new()),
+    }
+}
