@@ -107,7 +107,7 @@ impl<'c> RunningStatement<'c> {
 macro_rules! run_cached {
     ($client:expr, $method:ident, $sql:ident, $parameters:ident) => {{
         let running = RunningStatement::on($client);
-        let response = match crate::warm_sessions::prepare_and_record($client, $sql).await {
+        let response = match $client.prepare_cached($sql).await {
             Ok(statement) => $client.$method(&statement, $parameters).await,
             Err(error) => Err(error),
         };

@@ -257,7 +257,7 @@ impl Store {
         self.timeout
     }
 
-    /// Keeps a prepared session for each pool on these standbys. Each is named by the value of the connection
+    /// Keeps an open session for each pool on these standbys. Each is named by the value of the connection
     /// parameter `options` that makes the proxy choose it.
     pub async fn warm_standbys(&self, standbys: &[String]) {
         for manager in [self.request_pool.manager(), self.pool.manager()] {
@@ -265,7 +265,7 @@ impl Store {
         }
     }
 
-    /// Makes the pools use the sessions that they have prepared on this server, if they have any.
+    /// Makes the pools use the sessions that they have opened on this server, if they have any.
     pub fn set_primary(&self, server: &str) {
         self.request_pool.manager().warm.set_primary(server);
         self.pool.manager().warm.set_primary(server);

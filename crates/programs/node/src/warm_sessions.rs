@@ -13,7 +13,7 @@ use conclave_store::Store;
 use conclave_types::Feature;
 use tokio::sync::watch;
 
-/// A round sends nothing unless a session is missing or lacks a statement.
+/// A round sends nothing unless a session is missing.
 const INTERVAL: Duration = Duration::from_secs(3);
 
 type States = watch::Receiver<Arc<ClusterState>>;
