@@ -98,6 +98,10 @@ class Cluster:
         """Returns the status of any member, and records it."""
         node = self.any_member()
         status = self.api.status(node.ip)
+        if status and "metrics_unavailable" in status.codes:
+            # Only an administrator's status says whether this cause describes a past write.
+            detailed = self.query(node, "cluster status --json").output
+            status = Status.parse(json.loads(detailed)) if '"failure_tolerance"' in detailed else status
         if not status or not status.is_healthy:
             self._health.unhealthy_at.append(time.time())
         if status and status.has_quorum:

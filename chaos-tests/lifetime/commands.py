@@ -14,7 +14,7 @@ EXEMPTIONS = {
         cluster settings list, cluster settings export, backup list, backup check, backup hold list, files status,
         files ls, files cat, files versions, files quarantine list, files quarantine recover, database login list,
         database lost-writes list, database lost-writes dump, database lost-writes extract, snapshot check,
-        blueprint plan, blueprint show, blueprint validate
+        blueprint plan, blueprint show, blueprint validate, consul app-token list
     """,
     "It acts on an agent's host, where the install and heal workflows manage the agent": """
         agent setup, agent run, agent configure, agent daemons create, agent daemons start, agent daemons stop,

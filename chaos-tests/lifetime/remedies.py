@@ -23,6 +23,9 @@ DELAYED_REMEDIES = {
     "key_without_backup": ["backup create"],
     "verification_failed": ["backup create", "backup verify"],
     "backup_target_unusable": ["cluster settings unset backup", "backup change-passphrase", "backup change-target"],
+    "backup_unreadable": ["backup create --keep 1"],
+    "virtual_ip_avoids_node": ["cluster set-active {node}"],
+    "virtual_ip_impaired": ["cluster set-active {node}"],
     "settings_differ": ["cluster restart --rolling"],
     "settings_not_applied": ["cluster restart --rolling"],
 }
@@ -75,6 +78,8 @@ def _apply_remedy(cluster: Cluster, cause: Cause) -> None:
     named += [node for node in cluster.members if node.name in cause.why]
     for command in (IMMEDIATE_REMEDIES | DELAYED_REMEDIES).get(cause.code, []):
         cluster.run(cluster.primary(), command.format(node=named[0].name if named else ""))
+    if cause.code == "backup_unreadable":
+        cluster.target.valid_since = math.inf
     has_old_keys = cause.code == "node_unreachable" and "UnknownIssuer" in cause.why and named
     if has_old_keys and named[0].reverted_generation == named[0].generation:
         cluster.retire(named[0])

@@ -6,7 +6,8 @@ import time
 
 from ..commands import command_of
 from ..lab.system import shell
-from ..report import NoEffect
+from ..report import NoEffect, Violation
+from ..waiting import poll
 from .registry import Context, action
 
 SIMPLE_COMMAND_LINES: set[str] = set()
@@ -59,6 +60,7 @@ simple_action("cluster settings import")
 simple_action("cluster certificates rotate", weight=2)
 simple_action("cluster certificates set-names manager{number}.test", "cluster certificates set-names")
 simple_action("cluster certificates replace-authority --clients-know-it", weight=2)
+simple_action("cluster certificates confirm-renewal")
 simple_action("config reload", disrupts=True)
 simple_action("admin reset-password --user alice")
 simple_action("consul acl enabled", "consul acl disabled")
@@ -82,6 +84,24 @@ simple_action(
 def revoke_join_token(step: Context) -> None:
     token = step.run("cluster join-token create")["token"]
     step.run(f"cluster join-token revoke {token.partition('.')[0]}")
+
+
+@action("consul app-token create", "consul app-token revoke", excludes_faults=True)
+def use_application_token(step: Context) -> None:
+    """Checks that a token works on another node until it is revoked."""
+    step.run("consul acl enabled")
+    name = f"app-{step.world.clients.new_value()}"
+    token = step.run(f"consul app-token create {name} --key-prefix {name}/")["token"]
+    ip = step.other_node().ip
+
+    def expect(status: int, key: str) -> None:
+        if not poll(lambda: step.cluster.api.consul(ip, token, f"PUT /{key}", name).code == status):
+            raise Violation("availability", f"a write of {key} with the token {name} never got the status {status}")
+
+    expect(200, f"{name}/key")
+    expect(403, "other/key")
+    step.run(f"consul app-token revoke {name}")
+    expect(403, f"{name}/key")
 
 
 @action("cluster settings apply")
