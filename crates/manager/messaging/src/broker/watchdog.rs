@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::{BrokerState, BrokerStatus};
@@ -19,7 +18,7 @@ const LISTENER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns when the server has booted. It opens its port last, after it has recovered its queues.
 pub(super) async fn wait_for_boot(address: &BrokerAddress) {
-    while TcpStream::connect((address.host.as_str(), address.port)).await.is_err() {
+    while conclave_net::dial(&address.host, address.port).await.is_err() {
         tokio::time::sleep(LISTENER_POLL_INTERVAL).await;
     }
 }
