@@ -178,6 +178,8 @@ def use_agents(step: Context) -> None:
 def kill_host(step: Context) -> None:
     """Destroys a host behind the cluster's back, and waits until the policy has replaced it."""
     world = step.world
+    if step.cluster.has_stranded_agents:
+        raise NoEffect("the silence of an agent that knows no current node triggers no policy")
     with changing(step, installed(step, "fleet")) as name:
         # The policy heals only a host whose metrics it has seen.
         time.sleep(20)
