@@ -132,11 +132,14 @@ suite_matrix() {
 # Runs the lifetime test with these options. See docs/development/lifetime.md.
 lifetime() {
     PYTHONPATH=chaos-tests /usr/bin/python3 -B -m lifetime --program "${CONCLAVE_PROGRAM-$CARGO_TARGET_DIR/debug/conclave}" \
-        --python-environment "$cache/cloudify-7.0.5" ${CONCLAVE_NEWER_POSTGRES:+--newer-postgres "$CONCLAVE_NEWER_POSTGRES"} "$@"
+        --aging-tool "$CARGO_TARGET_DIR/debug/age-node" --python-environment "$cache/cloudify-7.0.5" \
+        ${CONCLAVE_NEWER_POSTGRES:+--newer-postgres "$CONCLAVE_NEWER_POSTGRES"} "$@"
 }
 
 prepare_lifetime() {
     need_packages e2fsprogs procps
+    with_progress cargo build --quiet --workspace "${build_options[@]}" --features conclave-chaos-tests/benchmarks \
+        --bin age-node
     [ -n "${CONCLAVE_PROGRAM-}" ] || build_development_programs
     CONCLAVE_NEWER_POSTGRES=${CONCLAVE_NEWER_POSTGRES-$(find_newer postgresql 17 bin)}
     [ -n "$CONCLAVE_NEWER_POSTGRES" ] || not_tested "PostgreSQL upgrades in the lifetime test: no newer version was found"

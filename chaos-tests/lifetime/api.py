@@ -57,11 +57,19 @@ class Status:
     has_quorum: bool
     failure_tolerance: int
     recovery_point: datetime | None
+    # These nodes are ready, and their databases count toward the commit quorum.
+    working: set[str]
+    wal_positions: dict[str, int]
 
     @staticmethod
     def parse(body: Any) -> "Status":
         names = {node["id"]: node["name"] for node in body["nodes"]}
         point = body["recovery_point"]
+        reports = {node["id"]: node["report"] for node in body["nodes"] if node["alive"] and node["report"]}
+        databases = {node: report["parts"].get("postgres") or {} for node, report in reports.items()}
+        # An external database has no commit quorum.
+        quorum = body["database"]["cohort"] if body["database"] else reports
+        with_data = [node for node in quorum if databases.get(node, {}).get("healthy")]
         return Status(
             verdict=body["status"],
             causes=[Cause(cause["code"], cause["what"], cause["why"]) for cause in body["causes"]],
@@ -70,6 +78,8 @@ class Status:
             has_quorum=bool(body["leader"]) and not body["minority"],
             failure_tolerance=body["failure_tolerance"],
             recovery_point=datetime.fromisoformat(point) if point else None,
+            working={names[node] for node in with_data if reports[node]["ready"]},
+            wal_positions={names[node]: (databases[node]["details"] or {}).get("lsn", 0) for node in with_data},
         )
 
     @property
@@ -103,13 +113,19 @@ class Api:
         return self._send(ip, 443, request.replace(" ", " /api/v3.1", 1), body, headers)
 
     def consul(self, ip: str, token: str, request: str, value: str = "") -> Response:
-        return self._send(ip, 8500, request.replace(" ", " /v1/kv", 1), value.encode(), {"X-Consul-Token": token})
+        return self._send(ip, 8500, request.replace(" ", " /v1", 1), value.encode(), {"X-Consul-Token": token})
+
+    def readiness(self, ip: str) -> Response:
+        return self._send(ip, 8500, "GET /health/ready", None, {})
 
     def status(self, ip: str) -> Status | None:
         response = self._send(ip, 8500, "GET /v1/cluster/status", None, {})
         return Status.parse(response.json()) if '"failure_tolerance"' in response.text else None
 
     def _send(self, ip: str, port: int, request: str, body: bytes | None, headers: dict[str, str]) -> Response:
+        # The operator can give up the virtual IP between two requests of its client.
+        if not ip:
+            return Response(0, "there is no address")
         connection = self._connections.idle.pop((ip, port), None)
         connection = connection or http.client.HTTPSConnection(ip, port, context=_tls, timeout=15)
         # An idle connection is readable only if the server has closed it.

@@ -2,17 +2,21 @@
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
 from .api import Response
-from .lab.node import Node
+from .lab.network import VIRTUAL_ADDRESS
+from .model.availability import Service
 from .remedies import make_healthy
 from .report import Violation
+from .restored_copy import stop_copy
 from .user import VERIFY
 from .waiting import TIMEOUT, poll
 from .world import World
+
+METRICS_QUERY = "GET /metrics/query?db=_managers&q=SHOW%20MEASUREMENTS"
 
 
 @contextmanager
@@ -28,7 +32,10 @@ def finish_work(world: World) -> None:
     """Waits for the end of the fault, a healthy cluster and the end of all work."""
     world.faults.wait()
     world.clients.check_linearizability()
+    stop_copy(world)
     make_healthy(world.cluster)
+    if not world.cluster.virtual_ip.ip:
+        world.cluster.set_virtual_ip(world.cluster.primary(), VIRTUAL_ADDRESS)
     with work_deadline(world):
         for slot in world.slots:
             slot.wait()
@@ -55,24 +62,17 @@ def check_round(world: World, since: float) -> None:
 
 
 def _check_requests(world: World) -> None:
-    clients = world.clients
-    started = time.time()
-    failures = []
-    for node in world.cluster.members:
-        responses = [clients.write(node, f"{kind}-{clients.new_value()}") for kind in ("secret", "consul")]
-        responses.append(clients.upload(node))
-        responses.append(world.cluster.api.rest(node.ip, "GET /secrets/password"))
-        responses.append(_query_metrics(world, node))
-        failures += [f"{node.name}: {response}" for response in responses if not response.ok]
-    if failures and not poll(lambda: any(at > started for at in world.health.unhealthy_at), timeout=10):
-        raise Violation("status", f"requests failed in a healthy cluster: {failures}")
-
-
-def _query_metrics(world: World, node: Node) -> Response:
-    query = partial(world.cluster.api.rest, node.ip, "GET /metrics/query?db=_managers&q=SHOW%20MEASUREMENTS")
+    """Sends the requests that the clients omit, because they need a service besides the cluster's majority."""
     # The status allows InfluxDB a minute to start.
-    poll(lambda: query().ok, timeout=70)
-    return query()
+    timeouts = {"GET /secrets/password": Service.WRITE.bound, METRICS_QUERY: 70}
+    for node in world.cluster.members:
+        for request, timeout in timeouts.items():
+            _require_success(partial(world.cluster.api.rest, node.ip, request), timeout, f"{request} on {node.name}")
+
+
+def _require_success(send: Callable[[], Response], timeout: float, description: str) -> None:
+    if not poll(lambda: send().ok, timeout):
+        raise Violation("availability", f"{description} fails without a fault: {send()}")
 
 
 def _check_deployments(world: World) -> None:

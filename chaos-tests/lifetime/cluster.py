@@ -4,6 +4,9 @@ import json
 import random
 import shlex
 import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -14,21 +17,44 @@ from .lab import network
 from .lab.machine import Result
 from .lab.node import Node
 from .lab.services import WEBHOOK_PORT, BackupTarget
-from .model.health import TIMEOUT_SCALE, HealthHistory, Period
+from .model.availability import VIRTUAL_IP, Availability, Impairment
+from .model.health import TIMEOUT_SCALE, HealthHistory, Period, WorkerLoss
+from .model.refusals import RETRY_SECONDS, Refusal, known_reason
 from .report import NoEffect, Report, Violation, log
 from .waiting import poll
+
+
+@dataclass(eq=False)
+class VirtualIp:
+    name: str = VIRTUAL_IP
+    # The address is empty while the cluster has none, or the result of a change is unknown.
+    ip: str = ""
+
+
+def names_of(nodes: Iterable[Node]) -> frozenset[str]:
+    return frozenset(node.name for node in nodes)
 
 
 class Cluster:
     def __init__(self, lab: Path, report: Report, health: HealthHistory) -> None:
         self.api = Api()
+        self.availability = Availability(time.time)
         self.target = BackupTarget(lab)
-        self.machines = [Node(lab, f"node{number}", f"10.77.1.{number}") for number in range(1, 5)]
-        self.members: list[Node] = []
+        self.machines = [Node(lab, f"node{number}", f"10.77.1.{number}") for number in range(1, 7)]
+        for node in self.machines[2::2]:
+            node.address = network.dns_name(node.ip)
+        self.virtual_ip = VirtualIp()
+        # These machines have joined, but their managers never start.
+        self.unstarted: list[Node] = []
+        # These machines still run, while new ones take their places.
+        self.leaving: list[Node] = []
         self.last_status: Status | None = None
         self.recovery_points: set[datetime] = set()
         # A command has told the operator to reinstall agents.
         self.has_stranded_agents = False
+        # The program is version 0.5, which lacks some commands.
+        self.is_previous_release = False
+        self._members: list[Node] = []
         self._report = report
         self._health = health
         secret_file = lab / "webhook-secret"
@@ -43,11 +69,21 @@ class Cluster:
             "status_api": {"webhooks": [webhook]},
         }
 
+    @property
+    def members(self) -> list[Node]:
+        return self._members
+
+    @members.setter
+    def members(self, nodes: list[Node]) -> None:
+        self._members = nodes
+        self.availability.change(lambda topology: replace(topology, members=names_of(nodes)))
+
     def create(self) -> None:
         self.write_configuration()
         first = self.machines[0]
         first.wipe()
         self.api.password = self.require(first, "cluster init")["admin"]["password"]
+        self.is_previous_release = "--replace" not in self.query(first, "cluster join --help").output
         self.members = [first]
         first.start()
         self.wait_until_serving(first)
@@ -56,11 +92,29 @@ class Cluster:
         for node in self.machines:
             node.configure(self.settings)
 
+    @contextmanager
+    def impaired(self, impairment: Impairment) -> Iterator[None]:
+        self.availability.begin(impairment)
+        try:
+            yield
+        finally:
+            self.availability.end(impairment)
+
+    @contextmanager
+    def losing_workers(self, machines: frozenset[str]) -> Iterator[None]:
+        period = Period(time.time())
+        self._health.worker_losses.append(WorkerLoss(machines, period))
+        try:
+            yield
+        finally:
+            period.end = time.time()
+
     def query(self, node: Node, arguments: str) -> Result:
         """Runs a command without logging or counting it."""
         return node.run([str(node.program), *shlex.split(arguments)])
 
     def run(self, node: Node, arguments: str) -> Result:
+        """Runs a command once. The caller judges its result."""
         started = time.time()
         result = self.query(node, f"{arguments} --json")
         verdict = "ok" if result.ok else "refused"
@@ -70,33 +124,62 @@ class Cluster:
             self._report.add("panic", [f"{arguments}: {result}"])
         if result.ok and node in self.machines and "cfy agents install" in result.output + result.error:
             self.has_stranded_agents = True
+        if result.ok and node in self.machines:
+            self._record_undo(arguments)
         return result
 
-    def require(self, node: Node, arguments: str) -> Any:
-        """Runs a command, and returns its JSON result, if it has one. A refusal ends the current step."""
-        result = self.run(node, arguments)
-        if not result.ok:
-            raise NoEffect(f"`{command_of(arguments)}` was refused")
-        return json.loads(result.output) if result.output.startswith("{") else None
+    def _record_undo(self, arguments: str) -> None:
+        """Tells the model that a pause or a drain has ended."""
+        match arguments.split():
+            case ["cluster", "failover", "resume"]:
+                self.availability.change(lambda topology: replace(topology, is_failover_paused=False))
+            case ["cluster", "undrain", name]:
+                self.availability.change(lambda topology: replace(topology, drained=topology.drained - {name}))
+
+    def require(self, node: Node, arguments: str, peer: Node | None = None) -> Any:
+        """Repeats a command until it succeeds, and returns its JSON result, if it has one.
+
+        A refusal with a known reason ends the current step. One without it is also a violation, if it persists.
+        `peer` is the member through which a command on another machine works.
+        """
+        first_start = time.time()
+        while True:
+            started = time.time()
+            result = self.run(node, arguments)
+            if result.ok:
+                return json.loads(result.output) if result.output.startswith("{") else None
+            situations = self.availability.situations_since(started)
+            for machine in (node, peer or node):
+                refusal = Refusal(arguments, machine.name, result.output + result.error, self.is_previous_release)
+                if reason := known_reason(refusal, situations):
+                    raise NoEffect(f"`{command_of(arguments)}` was refused, and {reason}")
+            if started > first_start + RETRY_SECONDS:
+                self._report.add("refusal", [f"`{arguments}` keeps failing on {node.name} without a reason: {result}"])
+                raise NoEffect(f"`{command_of(arguments)}` was refused")
+            time.sleep(min(15, 2 + (time.time() - first_start) / 3))
+
+    def expect_refusal(self, node: Node, arguments: str) -> None:
+        if self.run(node, arguments).ok:
+            raise Violation("refusal", f"`{arguments}` was accepted on {node.name}")
+
+    def running_members(self) -> list[Node]:
+        """Returns the members that no fault has stopped, or else all of them."""
+        failed = self.availability.situations_since(time.time())[-1].failed
+        return [node for node in self.members if node.name not in failed] or self.members
 
     def any_member(self) -> Node:
-        return random.choice(self.members)
+        return random.choice([node for node in self.members if not node.is_lost])
 
     def primary(self) -> Node:
-        """Returns the last known primary, or else the oldest member."""
+        """Returns the last known primary, or else the oldest member that is not lost."""
         name = self.last_status.primary if self.last_status else None
-        return next((node for node in self.members if node.name == name), self.members[0])
-
-    def spare_machine(self) -> Node:
-        spares = [node for node in self.machines if node not in self.members]
-        if not spares:
-            raise NoEffect("all machines are members")
-        spares[0].wipe()
-        return spares[0]
+        candidates = [node for node in self.members if not node.is_lost]
+        return next((node for node in candidates if node.name == name), candidates[0])
 
     def status(self) -> Status | None:
         """Returns the status of any member, and records it."""
         node = self.any_member()
+        requested_at = time.time()
         status = self.api.status(node.ip)
         if status and "metrics_unavailable" in status.codes:
             # Only an administrator's status says whether this cause describes a past write.
@@ -104,10 +187,13 @@ class Cluster:
             status = Status.parse(json.loads(detailed)) if '"failure_tolerance"' in detailed else status
         if not status or not status.is_healthy:
             self._health.unhealthy_at.append(time.time())
+        self.availability.observe(requested_at, status.working if status and status.has_quorum else ())
         if status and status.has_quorum:
             if not self.last_status or self.last_status.codes != status.codes:
                 log(f"  status of {node.name}: {status.verdict}, primary {status.primary}, {sorted(status.codes)}")
             self.last_status = status
+            primary = status.primary
+            self.availability.change(lambda topology: replace(topology, primary=primary))
             if status.recovery_point:
                 self.recovery_points.add(status.recovery_point)
         return status
@@ -116,16 +202,7 @@ class Cluster:
         if not poll(lambda: self.api.rest(node.ip, "GET /tenants").ok):
             raise Violation("recovery", f"{node.name} does not serve: {self.api.status(node.ip)}")
 
-    def join(self, peer: Node) -> None:
-        node = self.spare_machine()
-        token = self.require(peer, "cluster join-token create")["token"]
-        self.require(node, f"cluster join --peer {peer.address} --token {token}")
-        self.members = [*self.members, node]
-        node.start()
-
-    def retire(self, node: Node) -> None:
-        """Wipes a machine that is no longer a member."""
-        log(f"  wiping {node.name}")
-        self._health.worker_losses.append(Period(time.time(), time.time()))
-        self.members = [member for member in self.members if member is not node]
-        node.wipe()
+    def set_virtual_ip(self, node: Node, address: str) -> None:
+        self.virtual_ip.ip = ""
+        self.require(node, f"cluster settings set virtual_ip.address {address}")
+        self.virtual_ip.ip = address

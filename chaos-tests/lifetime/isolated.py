@@ -12,6 +12,7 @@ from .lab.system import shell
 from .options import Options, parse_options
 from .report import Report, log
 from .runner import Runner
+from .steps.registry import Kind
 from .world import World
 
 
@@ -22,6 +23,7 @@ def mount_programs(lab: Path, options: Options) -> None:
         directories["newer-postgres"] = options.newer_postgres.parent
     for name, source in directories.items():
         shell(f"mount --mkdir --bind --read-only '{source}' {lab / name}")
+    shell(f"cp '{options.aging_tool}' {lab}/aging-tool")
 
 
 def shut_down(world: World) -> None:
@@ -34,6 +36,29 @@ def shut_down(world: World) -> None:
         shell(f"find {host.directory} -name '*.log' -exec cat {{}} + >> {host.log_file}")
     panics = shell(f"grep -h -A1 'panicked at' {world.lab}/logs/node?.log || true")
     world.report.add("panic", panics.splitlines())
+
+
+def run_steps(runner: Runner, options: Options) -> None:
+    if options.replay:
+        steps = plan.parse(options.replay.read_text())
+        runner.run([step for step in steps if step != plan.AGED], plan.AGED in steps, math.inf)
+        return
+    effective = runner.world.report.effective
+    candidates = plan.select(options.only, options.external_database)
+    generated = plan.generate(options.seed, candidates, lambda definition: effective[definition.label] > 0)
+    is_aged = options.seed % 2 == 1 and not options.external_database
+    runner.run(generated, is_aged, options.minutes * 60)
+
+
+def format_coverage(world: World, options: Options) -> str:
+    availability = world.cluster.availability
+    candidates = [item for item in plan.select(options.only, options.external_database) if item.kind != Kind.WORK]
+    missing = [item.name for item in candidates if not world.report.effective[item.label]]
+    return (
+        f"The model required success of {availability.judged_attempts} of {availability.attempts} requests.\n"
+        f"{len(candidates) - len(missing)} of {len(candidates)} actions and faults took effect. "
+        f"These did not: {' '.join(missing) or 'none'}"
+    )
 
 
 def main(lab: Path, options: Options) -> int:
@@ -50,15 +75,13 @@ def main(lab: Path, options: Options) -> int:
     runner = Runner(World(lab, report, options.external_database), options)
     try:
         with report.recording("run"):
-            if options.replay:
-                runner.run(plan.parse(options.replay.read_text()), math.inf)
-            else:
-                runner.run(plan.generate(options.seed, options.only), options.minutes * 60)
+            run_steps(runner, options)
     except KeyboardInterrupt:
         log("the run was interrupted")
     shut_down(runner.world)
     runner.end_round()
     print(report.format_counts())
+    print(format_coverage(runner.world, options))
     findings = "".join(f"{violation.check}: {violation.detail}\n" for violation in report.violations)
     (lab / "logs/findings.txt").write_text(findings)
     has_passed = report.effective["run"] and not findings

@@ -9,14 +9,14 @@ from .checks import work_deadline
 from .clients import FILE_DIRECTORY
 from .lab.node import DATA_DIR, MANAGER, WORKER, Node
 from .model.usage import Usage, excess
-from .report import NoEffect, log
-from .steps.files import release_lost_writes, release_quarantine
-from .steps.registry import Context
+from .remedies import release_lost_writes, release_quarantine
+from .report import log
 from .waiting import TIMEOUT, remaining_problems
 from .world import World
 
 # The manual leaves the deletion of this data to the operator.
-KEPT_DATA = "postgres/data.* raft.damaged raft.uncertain-* $(find operations/sync -name 'rejected-*')"
+KEPT_DATA = """postgres/data.* postgres/uncertain-wal-* raft.damaged raft.uncertain-* \
+    $(find operations/sync -name 'rejected-*')"""
 
 
 def measure(node: Node) -> Usage:
@@ -42,6 +42,7 @@ def measure(node: Node) -> Usage:
 def delete_everything(world: World) -> None:
     user = world.user
     with work_deadline(world):
+        world.probes.stop_workflows()
         for slot in world.slots:
             if slot.deployment:
                 slot.submit(partial(user.remove, slot.deployment))
@@ -53,15 +54,12 @@ def delete_everything(world: World) -> None:
                 for item in items:
                     user.send(f"DELETE /{kind}/{item[field]}{query}", also_accept=(404,))
                 user.pause(f"the deletion of all {kind}")
-    world.clients.consul(world.cluster.primary(), "DELETE /consul-?recurse")
+    world.clients.consul(world.cluster.primary(), "DELETE /kv/?recurse")
     world.cluster.run(world.cluster.primary(), f"files rm {FILE_DIRECTORY}")
-    step = Context(world, 0, 0, world.fleet)
     for node in world.cluster.members:
-        step.node = node
         node.shell(f"cd {DATA_DIR}; rm -rf {KEPT_DATA}")
-        for release in (release_lost_writes, release_quarantine):
-            with suppress(NoEffect):
-                release(step)
+        release_lost_writes(world.cluster, node)
+        release_quarantine(world.cluster, node)
 
 
 def check_usage(world: World, at_start: list[Usage]) -> None:

@@ -13,6 +13,7 @@ from .steps.registry import DEFINITIONS, Kind
 @dataclass(frozen=True)
 class Options:
     program: Path
+    aging_tool: Path
     python_environment: Path
     newer_postgres: Path | None
     seed: int
@@ -57,10 +58,11 @@ def parse_options(arguments: list[str]) -> Options:
     parser = argparse.ArgumentParser(prog="lifetime", description="See docs/development/lifetime.md.")
     add = parser.add_argument
     add("--program", type=_existing_path, required=True, help="`conclave`, with `conclave-agent` beside it")
+    add("--aging-tool", type=_existing_path, required=True, help="the program `age-node` of chaos-tests")
     add("--python-environment", type=_existing_path, required=True, help="a virtual environment with cloudify-common")
     add("--newer-postgres", type=_existing_path, help="the `bin` directory of a PostgreSQL to upgrade to")
-    add("--seed", type=int, default=random.randrange(10**9), help="default: a new one")
-    add("--minutes", type=float, default=30, help="the time after which no new step begins (default: 30)")
+    add("--seed", type=int, default=random.randrange(10**9), help="an odd one starts from an aged cluster")
+    add("--minutes", type=float, default=30, help="the time during which new steps begin (default: 30)")
     add("--only", type=_pattern, default="", metavar="REGEX", help="draw only the matching actions and faults")
     add("--replay", type=_step_list, metavar="FILE", help="run this step list instead of a seed")
     add("--shrink", metavar="TEXT", help="reduce the replayed list while a finding contains this text")

@@ -5,12 +5,16 @@ import random
 import re
 import shutil
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import datetime
 from functools import partial
 
+from .lab import network
 from .lab.node import Node
 from .lab.system import shell
+from .model.health import Period
 from .report import NoEffect, Violation
 from .user import ENDED, Deployment
 from .waiting import poll
@@ -44,10 +48,11 @@ def watch_recovery_points(world: World) -> None:
         point = status.recovery_point
         if point.timestamp() > max(target.valid_since, world.last_saved_point):
             with world.report.recording("copy of a recovery point"):
-                _save(world, point)
+                world.saved_points.append(_save(world, point))
+                world.last_saved_point = point.timestamp()
 
 
-def _save(world: World, point: datetime) -> None:
+def _save(world: World, point: datetime) -> SavedPoint:
     """Copies the target as it is now, so that later archiving cannot make up for a premature report."""
     target = world.cluster.target
     directory = target.disk / f"copy-{world.clients.new_value()}"
@@ -64,8 +69,7 @@ def _save(world: World, point: datetime) -> None:
     if point.timestamp() <= target.valid_since:
         shutil.rmtree(directory)
         raise NoEffect("the operator gave up the point during the copy")
-    world.saved_points.append(SavedPoint(point, directory))
-    world.last_saved_point = point.timestamp()
+    return SavedPoint(point, directory)
 
 
 def check_saved_points(world: World, limit: int | None) -> None:
@@ -92,23 +96,49 @@ def restore(world: World, node: Node, point: datetime | None, options: str = "")
 
 
 def compare_with_point(world: World, node: Node, point: datetime) -> None:
-    differences = world.clients.compare(node, point.timestamp())
+    differences = world.clients.compare(node, Period(point.timestamp(), point.timestamp()))
     world.report.add("restore", [f"at {point}, {difference}" for difference in differences.values()])
 
 
-def _rehearse(world: World, saved: SavedPoint) -> None:
-    """Restores a point on a separate machine, and uninstalls there what was installed at that time."""
+def prune_and_restore(world: World) -> None:
+    """Keeps only a new backup, and checks that a plain restore gives the cluster's latest writes."""
+    cluster = world.cluster
+    cluster.target.valid_since = math.inf
+    cluster.require(cluster.primary(), "backup create --keep 1")
+    cluster.target.valid_since = time.time()
+    world.clients.write(cluster.primary(), f"secret-{world.clients.new_value()}")
+    written_at = time.time()
+    with world.saved_points_lock, world.report.recording("check plain restore"):
+        saved = _save(world, wait_for_recovery_point(world, written_at))
+        period = Period(saved.point.timestamp(), time.time())
+        with _restored(world, saved, None) as node:
+            differences = world.clients.compare(node, period)
+            world.report.add("restore", [f"after a plain restore, {difference}" for difference in differences.values()])
+        shutil.rmtree(saved.directory)
+
+
+@contextmanager
+def _restored(world: World, saved: SavedPoint, point: datetime | None) -> Iterator[Node]:
+    """Restores a copy of the target on a separate machine."""
     node = world.rehearsal
     backup = {"target": str(saved.directory / "target"), "passphrase_file": str(saved.directory / "passphrase")}
     node.configure(world.cluster.settings | {"backup": backup, "testing": {"database_only": True}})
     node.wipe()
-    world.cloud.rehearsal_requests.clear()
+    world.cloud.copy_requests[node.ip].clear()
     try:
-        restore(world, node, saved.point)
+        restore(world, node, point)
         node.start()
         world.cluster.wait_until_serving(node)
+        yield node
+    finally:
+        node.wipe()
+
+
+def _rehearse(world: World, saved: SavedPoint) -> None:
+    """Restores a point, and uninstalls there what was installed at that time."""
+    with _restored(world, saved, saved.point) as node:
         compare_with_point(world, node, saved.point)
-        if requests := world.cloud.rehearsal_requests:
+        if requests := world.cloud.copy_requests[node.ip]:
             raise Violation("destruction", f"a restored copy used the cloud without a request: {requests}")
         world.cluster.run(node, "backup hold cancel --all")
         point = saved.point.timestamp()
@@ -117,8 +147,6 @@ def _rehearse(world: World, saved: SavedPoint) -> None:
         removable = [deployment for deployment in stable if deployment.blueprint != "fleet"]
         with ThreadPoolExecutor() as executor:
             list(executor.map(lambda deployment: _uninstall_copy(world, deployment, point), removable))
-    finally:
-        node.wipe()
 
 
 def _uninstall_copy(world: World, deployment: Deployment, point: float) -> None:
@@ -128,7 +156,8 @@ def _uninstall_copy(world: World, deployment: Deployment, point: float) -> None:
         raise Violation("restore", f"failed to uninstall the restored {deployment.id}: {started}")
     request = f"GET /executions/{started.json()['id']}?_include=status,error"
     poll(lambda: (response := send(request)).ok and response.json()["status"] in ENDED)
-    destroyed = {argument for _, _, verb, argument in world.cloud.rehearsal_requests if verb == "destroy"}
+    requests = world.cloud.copy_requests[network.REHEARSAL]
+    destroyed = {argument for _, _, verb, argument in requests if verb == "destroy"}
     owned = [item for item in list(world.ledger.resources.values()) if item.owner == deployment.id]
     wrong = [
         resource.id

@@ -1,11 +1,15 @@
 """Follows the runbook until the cluster is healthy."""
 
 import math
+import random
+import shlex
 import time
 from contextlib import suppress
 
+from . import members
 from .api import Cause, Status
 from .cluster import Cluster
+from .lab.node import Node
 from .report import NoEffect, Violation, log
 from .waiting import TIMEOUT
 
@@ -41,7 +45,7 @@ def make_healthy(cluster: Cluster) -> None:
         status = cluster.status()
         if time.time() > deadline:
             raise Violation("recovery", f"the cluster did not become healthy: {status or cluster.last_status}")
-        is_complete = status and len(status.members) == len(cluster.members) >= 3
+        is_complete = status and len(status.members) == len(cluster.members) >= 3 and cluster.availability.is_settled()
         healthy_polls = healthy_polls + 1 if status and status.is_healthy and is_complete else 0
         if not status or not status.has_quorum:
             continue
@@ -58,18 +62,32 @@ def make_healthy(cluster: Cluster) -> None:
         cluster.target.valid_since = time.time()
 
 
+def replace_lost_machine(cluster: Cluster, node: Node, uses_one_command: bool) -> None:
+    peer = random.choice([member for member in cluster.running_members() if not member.is_lost])
+    if uses_one_command and not cluster.is_previous_release:
+        members.replace(cluster, node, peer)
+    else:
+        members.remove(cluster, node, peer)
+        members.join(cluster, peer)
+
+
 def _repair_membership(cluster: Cluster, status: Status) -> None:
-    """Completes interrupted joins and removals, and adds nodes until there are three."""
+    """Completes interrupted joins and removals, replaces lost machines, and adds nodes until there are three."""
     for node in cluster.machines:
-        if node.name in status.members and node not in cluster.members:
-            cluster.require(cluster.primary(), f"cluster remove {node.name}")
-        elif node.name not in status.members and node in cluster.members:
+        is_registered = node.name in status.members
+        if is_registered and node.is_lost:
+            replace_lost_machine(cluster, node, uses_one_command=True)
+            return
+        if is_registered and node not in cluster.members and node not in cluster.leaving:
+            members.remove(cluster, node, cluster.primary())
+            return
+        if not is_registered and node in [*cluster.members, *cluster.leaving, *cluster.unstarted]:
             # That status may be from a node that is still catching up.
             confirmation = cluster.api.status(cluster.primary().ip)
             if confirmation and confirmation.has_quorum and node.name not in confirmation.members:
-                cluster.retire(node)
+                members.retire(cluster, node)
     if len(cluster.members) < 3:
-        cluster.join(cluster.primary())
+        members.join(cluster, cluster.primary())
 
 
 def _apply_remedy(cluster: Cluster, cause: Cause) -> None:
@@ -81,5 +99,19 @@ def _apply_remedy(cluster: Cluster, cause: Cause) -> None:
     if cause.code == "backup_unreadable":
         cluster.target.valid_since = math.inf
     has_old_keys = cause.code == "node_unreachable" and "UnknownIssuer" in cause.why and named
-    if has_old_keys and named[0].reverted_generation == named[0].generation:
-        cluster.retire(named[0])
+    if has_old_keys and named[0].reverted_generation == named[0].generation and not named[0].is_lost:
+        members.lose(cluster, named[0])
+
+
+def release_quarantine(cluster: Cluster, node: Node) -> bool:
+    entries = [entry for group in cluster.require(node, "files quarantine list").values() for entry in group]
+    if entries:
+        cluster.require(node, f"files quarantine release {shlex.join(entries)}")
+    return bool(entries)
+
+
+def release_lost_writes(cluster: Cluster, node: Node) -> bool:
+    names = cluster.require(node, "database lost-writes list")["lost_writes"]
+    for name in names:
+        cluster.require(node, f"database lost-writes release {name} --delete-data")
+    return bool(names)

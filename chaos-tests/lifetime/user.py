@@ -10,8 +10,9 @@ from typing import Any
 
 from .api import Response, blueprint_archive
 from .cluster import Cluster
-from .model.health import HealthHistory, Period
-from .model.ledger import EVERYTHING, Ledger, Request
+from .lab.cloud import Cloud
+from .model.health import HOSTS, HealthHistory, Period
+from .model.ledger import EVERYTHING, Request
 from .report import NoEffect, Violation, log
 
 BLUEPRINT_FILES = {file.name: file.read_bytes() for file in (Path(__file__).parent / "blueprint").glob("*.*")}
@@ -42,12 +43,13 @@ class Execution:
 
 
 class User:
-    def __init__(self, cluster: Cluster, ledger: Ledger, health: HealthHistory) -> None:
+    def __init__(self, cluster: Cluster, cloud: Cloud, health: HealthHistory) -> None:
         self.deployments: list[Deployment] = []
         # Work may wait for as long as faults last. A check sets this deadline once the cluster is healthy.
         self.deadline = math.inf
         self._cluster = cluster
-        self._ledger = ledger
+        self._cloud = cloud
+        self._ledger = cloud.ledger
         self._health = health
         self._numbers = itertools.count(1)
 
@@ -114,12 +116,38 @@ class User:
         log(f"  {state['workflow_id']} of {execution.deployment}: {state['status']} {state['error'] or ''}")
         if state["status"] == "terminated":
             return True
-        if self._health.may_interrupt_operations(execution.requested_at, time.time()):
-            for resource in self._ledger.live(execution.deployment):
-                resource.may_leak |= resource.created_at >= execution.requested_at
-        elif not (is_cancelled and state["status"] == "cancelled"):
-            raise Violation("work", f"an execution failed, although no worker was lost: {state}")
+        self._ledger.excuse_leaks(execution.deployment, execution.requested_at, time.time())
+        if not (is_cancelled and state["status"] == "cancelled"):
+            for instance, machines in self._failed_operations(execution).items():
+                if not self.may_be_interrupted(machines, execution.requested_at):
+                    subject = f"{instance} failed on {sorted(machines)}"
+                    raise Violation("work", f"{subject}, although no worker was lost there: {state}")
         return False
+
+    def may_be_interrupted(self, machines: set[str], since: float) -> bool:
+        return any(self._health.may_interrupt_operations(machine, since, time.time()) for machine in machines)
+
+    def _failed_operations(self, execution: Execution) -> dict[str, set[str]]:
+        """Returns the machines that may have run the operations of each instance that has failed."""
+        events = self.items(f"/events?execution_id={execution.id}&type=cloudify_event")
+        events += self.items(f"/events?deployment_id={execution.deployment}-child&type=cloudify_event")
+        tasks = [event for event in events if event["node_instance_id"]]
+        failed = {task["node_instance_id"] for task in tasks if task["event_type"] == "task_failed"}
+        # A component fails with the operations of its own deployment.
+        failed = {instance for instance in failed if not instance.startswith("component_")} or failed
+        found = {instance: self._machines_of(execution, instance, tasks) for instance in failed}
+        return found or {"the workflow": {event["manager_name"] for event in events if event["manager_name"]}}
+
+    def _machines_of(self, execution: Execution, instance: str, tasks: list[Any]) -> set[str]:
+        machines = self._ledger.machines_of(execution.deployment, instance, execution.requested_at)
+        sent = [task for task in tasks if (task["node_instance_id"], task["event_type"]) == (instance, "sending_task")]
+        if machines and len(machines) >= len(sent):
+            return set(machines)
+        # An operation has failed before it reached the cloud, or it does not use the cloud.
+        senders = {task["manager_name"] for task in tasks if task["node_instance_id"] == instance}
+        if self._cloud.may_spread_operations:
+            senders = {node.name for node in self._cluster.machines}
+        return {*machines, *senders, *([HOSTS] if instance.startswith("host_") else [])}
 
     def run(self, deployment: str, workflow: str, request: Request, parameters: object = None) -> None:
         with self._ledger.requested(deployment, request):

@@ -1,9 +1,8 @@
 """Everything that the steps of one run share."""
 
 import threading
-import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
@@ -16,10 +15,16 @@ from .lab.cloud import Cloud
 from .lab.external_database import ExternalDatabase
 from .lab.node import Node
 from .lab.services import start_services
-from .model.health import HealthHistory, Period
+from .model.health import HealthHistory
 from .model.ledger import Ledger
+from .probes import Probes
 from .report import Report
 from .user import Deployment, User
+
+# A fault with this subject acts on the nodes that it selects.
+NODE = "node"
+# A fault with this subject overlaps no other.
+EVERYTHING = "everything"
 
 
 class Queue:
@@ -37,6 +42,40 @@ class Queue:
 
     def wait(self) -> None:
         self._last.result()
+
+
+class Faults:
+    """Runs up to two faults in the background."""
+
+    def __init__(self) -> None:
+        # The nodes that the running faults act on.
+        self.nodes: list[Node] = []
+        self._executor = ThreadPoolExecutor(max_workers=2)
+        self._subjects: dict[Future[None], str] = {}
+
+    def submit(self, task: Callable[[], None], subject: str, may_overlap: bool) -> None:
+        """Starts a fault. It first waits for each running one, except the latest if it may overlap that."""
+        running = [future for future in self._subjects if not future.done()]
+        if running and may_overlap:
+            other = self._subjects[running[-1]]
+            if EVERYTHING not in (subject, other) and (subject != other or subject == NODE):
+                running.pop()
+        for future in running:
+            future.result()
+        self._subjects[self._executor.submit(task)] = subject
+
+    def wait(self) -> None:
+        for future in list(self._subjects):
+            future.result()
+
+    @contextmanager
+    def using(self, nodes: list[Node]) -> Iterator[None]:
+        self.nodes.extend(nodes)
+        try:
+            yield
+        finally:
+            for node in nodes:
+                self.nodes.remove(node)
 
 
 class Slot(Queue):
@@ -67,25 +106,16 @@ class World:
         if self.external_database:
             self.cluster.settings["external_database"] = self.external_database.settings()
         self.clients = Clients(self.cluster, report, self.health)
-        self.user = User(self.cluster, self.ledger, self.health)
+        self.user = User(self.cluster, self.cloud, self.health)
+        self.probes = Probes(self.cluster, self.clients, self.user)
         self.rehearsal = Node(lab, "rehearsal", network.REHEARSAL)
+        self.copy = Node(lab, "copy", network.COPY)
         self.saved_points: list[SavedPoint] = []
         self.saved_points_lock = threading.Lock()
         self.last_saved_point = 0.0
         self.applications = [Slot() for _ in range(7)]
         self.fleet = Slot()
         self.slots = [*self.applications, self.fleet]
-        self.faults = Queue()
+        self.faults = Faults()
         # Each operator action holds this lock.
         self.operator = threading.Lock()
-        # The last time at which an action may have reduced the redundancy, or prevented a failover.
-        self.disrupted_until = 0.0
-
-    @contextmanager
-    def losing_workers(self) -> Iterator[None]:
-        period = Period(time.time())
-        self.health.worker_losses.append(period)
-        try:
-            yield
-        finally:
-            period.end = time.time()

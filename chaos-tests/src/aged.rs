@@ -17,10 +17,11 @@ use conclave_net::NodeIdentity;
 use conclave_postgres::{Launcher, SegmentSize, StoppedDatabase, run_program};
 use conclave_runtime::account::Account;
 use serde_json::{Map, Value};
+use tokio_postgres::NoTls;
 
 use crate::benchmark::Silent;
 use crate::cluster::accessible_tempdir;
-use crate::ledger::DatabaseAccess;
+use crate::ledger::superuser_login;
 use crate::{AddressLock, TestCluster, clocks, poll_until, program};
 
 const AGE_DAYS: u32 = 3653;
@@ -59,8 +60,7 @@ pub async fn start(spec: &ClusterSpec, first_address: Ipv4Addr, namespaces: &[Pa
     founded.down(false, &Silent).await?;
 
     let config = conclave_config::load(&founded.layout().node(1).config_file())?;
-    let branch_points = add_timelines_to_database(&config).await?;
-    add_timelines_to_cluster_state(&config, &branch_points).await?;
+    add_timelines(&config).await?;
     std::fs::remove_file(&past.program)?;
     std::os::unix::fs::symlink(&spec.program, &past.program)?;
 
@@ -73,7 +73,7 @@ pub async fn start(spec: &ClusterSpec, first_address: Ipv4Addr, namespaces: &[Pa
 
     let cluster = LocalCluster::up_in_namespaces(spec, first_address, namespaces, &Silent).await?;
     cluster.wait_healthy(1, TIMEOUT).await?;
-    fill_wal_retention(&cluster).await?;
+    fill_wal_retention(&config).await?;
     Ok(cluster)
 }
 
@@ -91,6 +91,15 @@ async fn wait_for_command(cluster: &LocalCluster, arguments: &str, is_expected: 
         run()?
     );
     Ok(())
+}
+
+/// Moves the stopped node of a cluster of one to [`TIMELINE`].
+///
+/// # Errors
+/// If the node is running, or its files cannot be changed.
+pub async fn add_timelines(config: &NodeConfig) -> Result<()> {
+    let branch_points = add_timelines_to_database(config).await?;
+    add_timelines_to_cluster_state(config, &branch_points).await
 }
 
 /// Moves the stopped database to [`TIMELINE`], with one segment for each earlier one. Returns where those end.
@@ -150,8 +159,16 @@ async fn add_timelines_to_cluster_state(config: &NodeConfig, branch_points: &[Ls
 }
 
 /// Makes all nodes retain as many segments as `wal_keep_size` allows.
-async fn fill_wal_retention(cluster: &LocalCluster) -> Result<()> {
-    let primary = DatabaseAccess::new(cluster).await.connect_directly(1).await?;
+///
+/// # Errors
+/// If this is not the configuration of the running primary.
+pub async fn fill_wal_retention(config: &NodeConfig) -> Result<()> {
+    let identity = NodeIdentity::load(&identity_dir(&config.data_dir))?;
+    let mut login = superuser_login(&identity);
+    login.host_path(config.data_dir.join("postgres/run"));
+    let (primary, connection) = login.connect(NoTls).await?;
+    // An error of the connection fails the next statement.
+    tokio::spawn(connection);
     let sql =
         "SELECT pg_size_bytes(current_setting('wal_keep_size')) / pg_size_bytes(current_setting('wal_segment_size'))";
     let segments: i64 = primary.query_one(sql, &[]).await?.get(0);

@@ -34,6 +34,18 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Database role of the clients. The nodes run on other hosts, and the cluster's internal roles cannot log in remotely.
 const USER: &str = "ledger";
 
+/// Returns the settings of the cluster's own superuser, without a host.
+pub(crate) fn superuser_login(identity: &NodeIdentity) -> Config {
+    let mut config = Config::new();
+    config
+        .user(conclave_postgres::SUPERUSER)
+        .password(conclave_postgres::superuser_password(identity))
+        .dbname("postgres")
+        .application_name("ledger")
+        .port(5432);
+    config
+}
+
 /// Connection settings for a cluster's database.
 #[derive(Clone)]
 pub struct DatabaseAccess {
@@ -50,13 +62,7 @@ impl DatabaseAccess {
     pub async fn new(cluster: &LocalCluster) -> Self {
         let identity = conclave_consensus::identity_dir(&cluster.node(1).data_dir);
         let identity = NodeIdentity::load(&identity).expect("failed to load the identity of node1");
-        let mut config = Config::new();
-        config
-            .user(conclave_postgres::SUPERUSER)
-            .password(conclave_postgres::superuser_password(&identity))
-            .dbname("postgres")
-            .application_name("ledger")
-            .port(5432);
+        let config = superuser_login(&identity);
         let nodes = (1..).zip(cluster.nodes());
         let nodes = nodes.map(|(number, node)| (number, (node.address, node.data_dir.join("postgres/run"))));
         let access = Self {

@@ -5,7 +5,7 @@ import threading
 import time
 from pathlib import Path
 
-from ..model.ledger import Ledger
+from ..model.ledger import Call, Ledger
 from . import network
 from .machine import Machine
 from .system import shell
@@ -18,7 +18,7 @@ class Cloud:
         self.ledger = ledger
         self.hosts: dict[str, Machine] = {}
         # The requests of a restored copy are recorded, and change nothing.
-        self.rehearsal_requests: list[list[str]] = []
+        self.copy_requests: dict[str, list[list[str]]] = {network.REHEARSAL: [], network.COPY: []}
         # The operator has turned on `workflows.spread_operations` at some time.
         self.may_spread_operations = False
         self.ssh_key = lab / "ssh-key"
@@ -38,12 +38,14 @@ class Cloud:
 
     def _respond(self, client: str, words: list[str]) -> str:
         response = "ok"
-        if client == network.REHEARSAL:
-            self.rehearsal_requests.append(words)
+        if client in self.copy_requests:
+            self.copy_requests[client].append(words)
         else:
             owner, instance, verb, argument = words
             with self.ledger.lock:
-                response = self.ledger.apply(time.time(), owner, instance, verb, argument)
+                response = self.ledger.apply(
+                    Call(time.time(), network.node_name(client)), owner, instance, verb, argument
+                )
                 if verb == "create" and instance.startswith("host_"):
                     response += " " + self._boot_host(response).ip
                 elif verb == "destroy" and argument in self.hosts:

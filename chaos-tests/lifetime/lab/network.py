@@ -8,10 +8,13 @@ from pathlib import Path
 from .system import shell
 
 HUB = "10.77.0.1"
+VIRTUAL_ADDRESS = "10.77.0.100"
 NODES = "10.77.1.0/24"
 HOSTS = "10.77.2.0/24"
 # This machine restores copies of the backups. It reaches only the hub.
 REHEARSAL = "10.77.3.1"
+# This machine runs a restored copy beside production, on the same network.
+COPY = "10.77.3.2"
 _table_numbers = itertools.count()
 
 
@@ -30,6 +33,14 @@ def create(directory: Path) -> None:
         ip address add {HUB}/16 dev switch
     """)
     _add_filter([f"ip saddr {REHEARSAL}", f"ip daddr {REHEARSAL}"])
+
+
+def node_name(address: str) -> str:
+    return f"node{address.rpartition('.')[2]}"
+
+
+def has_address(machine: str, address: str) -> bool:
+    return bool(shell(f"ip -n {machine} -oneline address show to {address}"))
 
 
 def dns_name(address: str) -> str:
@@ -72,3 +83,15 @@ def dropping(matches: list[str]) -> Iterator[None]:
         yield
     finally:
         shell(f"nft delete {table}")
+
+
+@contextmanager
+def blocking_address(machine: str, address: str) -> Iterator[None]:
+    """Drops the packets that arrive at a machine for one address, as the port security of a switch does."""
+    table = f"table ip fault{next(_table_numbers)}"
+    chain = f"chain wire {{ type filter hook prerouting priority -400; iifname eth0 ip daddr {address} drop; }}"
+    shell(f"ip netns exec {machine} nft '{table} {{ {chain}; }}'")
+    try:
+        yield
+    finally:
+        shell(f"ip netns exec {machine} nft delete {table}")

@@ -26,6 +26,8 @@ class Node(Machine):
         self.image = self.directory / "disk.img"
         self.environment["CONCLAVE_CONFIG"] = str(self.directory / "node.yaml")
         self.is_enabled = False
+        # The machine stays off until it is wiped, which stands for a new one with the same address.
+        self.is_lost = False
         self.restart_after = 0.0
         # This number changes when earlier images of the disk become unusable.
         self.generation = 0
@@ -40,7 +42,7 @@ class Node(Machine):
 
     def power_on(self) -> None:
         with self.lock:
-            if not self.init_pid:
+            if not self.init_pid and not self.is_lost:
                 # Until the kernel has released the image, a new mount would share the state of the previous one.
                 poll(lambda: not shell(f"losetup --associated {self.image}"), interval=0.2)
                 self.boot(f"{MOUNT_DISK} {self.image} /srv; mount --bind {self.directory}/../node-hosts /etc/hosts")
@@ -66,15 +68,36 @@ class Node(Machine):
     def wipe(self) -> None:
         with self.lock:
             self.is_enabled = False
+            self.is_lost = False
             self.generation += 1
             self.save_logs()
             self.power_off()
             create_disk(self.image)
             self.power_on()
 
+    def take_image(self) -> Path:
+        """Copies the disk of the running machine."""
+        image = self.directory / "earlier.img"
+        with self.lock:
+            self.freeze_disk()
+            try:
+                shell(f"cp --sparse=always {self.image} {image}")
+            finally:
+                self.thaw_disk()
+        return image
+
+    def revert_to(self, image: Path) -> None:
+        with self.lock:
+            self.save_logs()
+            self.power_off()
+            image.replace(self.image)
+            self.reverted_generation = self.generation
+            self.power_on()
+
     def freeze_disk(self) -> None:
         with self.lock:
-            self.freezer.freeze(Path(f"/proc/{self.init_pid}/root/srv"))
+            if self.init_pid:
+                self.freezer.freeze(Path(f"/proc/{self.init_pid}/root/srv"))
 
     def thaw_disk(self) -> None:
         with self.lock:

@@ -9,6 +9,8 @@ TIMEOUT_SCALE = 3
 DETECTION_SECONDS = 10 * TIMEOUT_SCALE
 # A worker suspends its operations after six seconds without a database. Its last renewal may be older than the outage.
 LEASE_SECONDS = 4 * TIMEOUT_SCALE
+# This name stands for all hosts with agents, which lose their network together.
+HOSTS = "hosts"
 
 
 @dataclass(frozen=True)
@@ -25,21 +27,30 @@ class Period:
     end: float = math.inf
 
 
+@dataclass(frozen=True)
+class WorkerLoss:
+    """A period in which a step may have killed these machines' workers, or cut them off."""
+
+    machines: frozenset[str]
+    period: Period
+
+
 @dataclass
 class HealthHistory:
     requests: list[Outcome] = field(default_factory=list)
     # The times of the status polls that failed, or did not say `healthy`.
     unhealthy_at: list[float] = field(default_factory=list)
-    # The periods in which a step may have killed a worker, or cut it off.
-    worker_losses: list[Period] = field(default_factory=list)
+    worker_losses: list[WorkerLoss] = field(default_factory=list)
 
     def longest_outage(self, start: float, end: float) -> float:
         commits = [request.at for request in self.requests if request.kind == "secret" and request.error is None]
         times = sorted([start, end, *(at for at in commits if start < at < end)])
         return max(later - earlier for earlier, later in itertools.pairwise(times))
 
-    def may_interrupt_operations(self, start: float, end: float) -> bool:
-        lost_worker = any(loss.start <= end and start <= loss.end + DETECTION_SECONDS for loss in self.worker_losses)
+    def may_interrupt_operations(self, machine: str, start: float, end: float) -> bool:
+        """Returns whether an operation that ran on this machine may fail or repeat."""
+        losses = [loss.period for loss in self.worker_losses if machine in loss.machines]
+        lost_worker = any(loss.start <= end and start <= loss.end + DETECTION_SECONDS for loss in losses)
         return lost_worker or self.longest_outage(start - LEASE_SECONDS, end) > LEASE_SECONDS
 
     def unreported_failures(self, since: float) -> list[str]:

@@ -1,5 +1,29 @@
 """The steps of a run: work, operator actions and faults."""
 
-from . import administration, backups, disasters, faults, files, membership, workflows
+from . import (
+    administration,
+    backups,
+    consul_load,
+    disasters,
+    files,
+    lost_writes,
+    machine_faults,
+    membership,
+    network_faults,
+    process_faults,
+    workflows,
+)
 
-__all__ = ["administration", "backups", "disasters", "faults", "files", "membership", "workflows"]
+__all__ = [
+    "administration",
+    "backups",
+    "consul_load",
+    "disasters",
+    "files",
+    "lost_writes",
+    "machine_faults",
+    "membership",
+    "network_faults",
+    "process_faults",
+    "workflows",
+]

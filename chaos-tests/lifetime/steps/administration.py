@@ -1,83 +1,123 @@
 """Actions on roles, settings, keys and logins."""
 
+import json
 import math
-import re
-import time
+from dataclasses import replace
+from typing import Unpack
 
 from ..commands import command_of
 from ..lab.system import shell
+from ..model.availability import Effect
+from ..remedies import make_healthy
 from ..report import NoEffect, Violation
 from ..waiting import poll
-from .registry import Context, action
+from .membership import restart_rolling
+from .registry import Context, Database, Options, action
 
-SIMPLE_COMMAND_LINES: set[str] = set()
+
+def run_anywhere(step: Context, arguments: str) -> None:
+    """Runs a command on any node that works. `{node}` in it is the selected member."""
+    arguments = arguments.format(node=step.node.name, number=step.random.randint(60, 99))
+    step.world.cloud.may_spread_operations |= "spread_operations" in arguments
+    step.cluster.require(step.random.choice(step.cluster.running_members()), arguments)
 
 
-def simple_action(*variants: str, weight: int = 1, **flags: bool) -> None:
-    """Defines an action that runs one of these command lines. `{node}` is the selected member."""
-    SIMPLE_COMMAND_LINES.update(variants)
+def simple_action(*variants: str, after: str = "", **options: Unpack[Options]) -> None:
+    """Defines an action that runs one of these command lines. `after` is a command that gives it something to do."""
 
-    @action(command_of(variants[0]), weight=weight, **flags)
+    @action(command_of(variants[0]), **options)
     def run(step: Context) -> None:
-        arguments = step.random.choice(variants).format(node=step.node.name, number=step.random.randint(60, 99))
-        node = step.random.choice([node for node in step.cluster.members if node.init_pid] or [step.node])
-        step.world.cloud.may_spread_operations |= "spread_operations" in arguments
-        result = step.cluster.run(node, arguments)
-        if '"accepted":false' in result.output:
-            raise NoEffect("the database was current")
-        if result.ok:
-            return
-        # The operator obeys a refusal that names a command to run first.
-        advice = re.search(r"[Rr]un `conclave ([a-z -]+)`", result.error)
-        if not advice or advice[1] not in SIMPLE_COMMAND_LINES:
-            raise NoEffect("the command was refused")
-        step.cluster.require(node, advice[1])
-        time.sleep(step.random.uniform(1, 10))
-        step.cluster.require(node, arguments)
+        if after:
+            run_anywhere(step, after)
+        run_anywhere(step, step.random.choice(variants))
 
 
-simple_action("cluster init")
-simple_action("cluster set-active {node}", weight=3, disrupts=True)
-simple_action("cluster drain {node} --timeout 20", disrupts=True)
-simple_action("cluster undrain {node}")
-simple_action("cluster failover pause", weight=2, disrupts=True)
-simple_action("cluster failover resume")
+simple_action("cluster set-active {node}", weight=3)
 simple_action("cluster upgrade hold")
-simple_action("cluster upgrade finalize")
-simple_action("cluster restart --rolling", "cluster restart --rolling --postgres-only", disrupts=True)
+simple_action("cluster upgrade finalize", after="cluster upgrade hold")
 simple_action(
     "cluster settings set work_mem {number}MB",
     "cluster settings set max_connections 2{number}",
     "cluster settings set workflows.task_retries {number}",
     "cluster settings set workflows.spread_operations true",
-    "cluster settings set virtual_ip.address 10.77.0.{number}",
     weight=2,
 )
-simple_action(
-    *(f"cluster settings unset {name}" for name in ("work_mem", "max_connections", "workflows", "virtual_ip"))
-)
+simple_action("cluster settings unset workflows", after="cluster settings set workflows.task_retries {number}")
 simple_action("cluster settings import")
 simple_action("cluster certificates rotate", weight=2)
 simple_action("cluster certificates set-names manager{number}.test", "cluster certificates set-names")
-simple_action("cluster certificates replace-authority --clients-know-it", weight=2)
+simple_action("cluster certificates replace-authority --clients-know-it", after="cluster certificates rotate")
 simple_action("cluster certificates confirm-renewal")
-simple_action("config reload", disrupts=True)
 simple_action("admin reset-password --user alice")
 simple_action("consul acl enabled", "consul acl disabled")
-simple_action("database login create reports", "database login create reports --writes")
-simple_action("database login remove reports")
-simple_action("database accept --confirm")
-simple_action("database rebuild {node}", disrupts=True)
+simple_action("database login create reports", "database login create reports --writes", database=Database.MANAGED)
+simple_action("database login remove reports", after="database login create reports", database=Database.MANAGED)
 simple_action("secrets rotate-key", weight=2)
 simple_action("files scrub")
-simple_action("files space --free", "files space --free --keep-history")
-simple_action("backup verify")
-simple_action("backup hold release --all")
-simple_action(
-    *(f"drill {fault}:{{node}} --yes --max-pause 60" for fault in ("switchover", "kill-database", "freeze", "cut")),
-    disrupts=True,
-    loses_workers=True,
-)
+
+
+@action("cluster init")
+def initialize_again(step: Context) -> None:
+    step.cluster.expect_refusal(step.node, "cluster init")
+
+
+@action("config reload", effect=Effect.NODE)
+def reload_configuration(step: Context) -> None:
+    step.run("config reload")
+
+
+@action("cluster drain")
+def drain(step: Context) -> None:
+    # The node is drained even if the command fails afterwards.
+    step.cluster.availability.change(lambda topology: replace(topology, drained=topology.drained | {step.node.name}))
+    run_anywhere(step, "cluster drain {node} --timeout 20")
+
+
+@action("cluster undrain")
+def undrain(step: Context) -> None:
+    if not step.cluster.availability.topology.drained:
+        drain(step)
+    for name in sorted(step.cluster.availability.topology.drained):
+        run_anywhere(step, f"cluster undrain {name}")
+
+
+@action("cluster failover pause")
+def pause_failover(step: Context) -> None:
+    step.cluster.availability.change(lambda topology: replace(topology, is_failover_paused=True))
+    run_anywhere(step, "cluster failover pause")
+
+
+@action("cluster failover resume")
+def resume_failover(step: Context) -> None:
+    if not step.cluster.availability.topology.is_failover_paused:
+        pause_failover(step)
+    run_anywhere(step, "cluster failover resume")
+
+
+@action("database rebuild", database=Database.MANAGED)
+def rebuild_database(step: Context) -> None:
+    with step.impairing(Effect.DATABASE, [step.node], needs_copy=True):
+        run_anywhere(step, "database rebuild {node}")
+
+
+@action("drill", loses_workers=True, excludes_faults=True, database=Database.MANAGED)
+def drill(step: Context) -> None:
+    make_healthy(step.cluster)
+    if step.node not in step.cluster.members:
+        raise NoEffect("the node is no longer a member")
+    fault = step.random.choice(["switchover", "kill-database", "freeze", "cut"])
+    with step.impairing(Effect.NODE, [step.node]):
+        run_anywhere(step, f"drill {fault}:{{node}} --yes --max-pause 60")
+
+
+@action(name="change-virtual-ip")
+def change_virtual_ip(step: Context) -> None:
+    """Gives the cluster another address, or leaves it without one until the next check."""
+    if step.chance(0.7) or not step.cluster.virtual_ip.ip:
+        step.cluster.set_virtual_ip(step.node, f"10.77.0.{step.random.randint(60, 99)}")
+    else:
+        step.cluster.virtual_ip.ip = ""
+        step.run("cluster settings unset virtual_ip")
 
 
 @action("cluster join-token revoke")
@@ -92,10 +132,10 @@ def use_application_token(step: Context) -> None:
     step.run("consul acl enabled")
     name = f"app-{step.world.clients.new_value()}"
     token = step.run(f"consul app-token create {name} --key-prefix {name}/")["token"]
-    ip = step.other_node().ip
+    ip = step.random.choice(step.cluster.running_members()).ip
 
     def expect(status: int, key: str) -> None:
-        if not poll(lambda: step.cluster.api.consul(ip, token, f"PUT /{key}", name).code == status):
+        if not poll(lambda: step.cluster.api.consul(ip, token, f"PUT /kv/{key}", name).code == status):
             raise Violation("availability", f"a write of {key} with the token {name} never got the status {status}")
 
     expect(200, f"{name}/key")
@@ -107,7 +147,10 @@ def use_application_token(step: Context) -> None:
 @action("cluster settings apply")
 def apply_settings(step: Context) -> None:
     file = step.world.lab / "settings.yaml"
-    file.write_text(f"workflows: {{stuck_after: {step.random.randint(3000, 4000)}}}")
+    settings: dict[str, object] = {"workflows": {"stuck_after": step.random.randint(3000, 4000)}}
+    if address := step.cluster.virtual_ip.ip:
+        settings["virtual_ip"] = {"address": address}
+    file.write_text(json.dumps(settings))
     step.run(f"cluster settings apply {file} {'--prune' if step.chance(0.5) else ''}")
 
 
@@ -123,14 +166,16 @@ def install_certificate(step: Context) -> None:
     step.run(f"cluster certificates install {certificate} {key}")
 
 
-@action("database upgrade", disrupts=True)
+@action("database upgrade", database=Database.MANAGED)
 def upgrade_database(step: Context) -> None:
     """Installs the newer PostgreSQL, if the run has one, and upgrades to it."""
     newer = step.world.lab / "newer-postgres/bin"
-    if newer.exists() and "postgres_bin_dir" not in step.cluster.settings:
-        installed = shell("ls -d /usr/lib/postgresql/*/bin").split()
-        step.cluster.settings["postgres_bin_dir"] = ":".join([*installed, str(newer)])
-        step.cluster.write_configuration()
-        step.run("cluster restart --rolling")
+    if not newer.exists() or step.world.report.effective["command database upgrade"]:
+        raise NoEffect("there is no newer PostgreSQL")
+    installed = shell("ls -d /usr/lib/postgresql/*/bin").split()
+    step.cluster.settings["postgres_bin_dir"] = ":".join([*installed, str(newer)])
+    step.cluster.write_configuration()
+    restart_rolling(step)
     step.cluster.target.valid_since = math.inf
-    step.run("database upgrade")
+    with step.impairing(Effect.CLUSTER, [], needs_copy=True):
+        step.run("database upgrade")

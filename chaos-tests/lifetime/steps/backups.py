@@ -2,8 +2,13 @@
 
 import math
 
+from ..model.availability import Effect
+from ..recovery_points import wait_for_recovery_point
+from ..remedies import make_healthy
 from ..report import NoEffect
-from .registry import Context, action
+from ..restored_copy import start_copy
+from .membership import restart_rolling
+from .registry import Context, Database, action
 
 
 def run_pruning(step: Context, arguments: str) -> None:
@@ -34,8 +39,7 @@ def configure(step: Context) -> None:
 def begin_reconfiguration(step: Context) -> None:
     """Makes the nodes' files the source of the `backup` section again."""
     stored = step.cluster.query(step.node, "cluster settings export")
-    # Version 0.4 stores no settings.
-    if "unrecognized subcommand" not in stored.error and (not stored.ok or "backup" in stored.output):
+    if not stored.ok or "backup" in stored.output:
         step.run("cluster settings unset backup")
     step.cluster.target.valid_since = math.inf
 
@@ -61,7 +65,7 @@ def change_target(step: Context) -> None:
     step.run("backup create")
 
 
-@action("backup disable", disrupts=True)
+@action("backup disable")
 def disable(step: Context) -> None:
     """Turns the backups off, and then on again."""
     cluster = step.cluster
@@ -69,11 +73,27 @@ def disable(step: Context) -> None:
     section = cluster.settings.pop("backup")
     cluster.write_configuration()
     try:
-        step.run("cluster restart --rolling")
+        restart_rolling(step)
         step.run("backup disable")
     finally:
         cluster.settings["backup"] = section
         cluster.write_configuration()
         for node in cluster.members:
-            node.stop()
-            node.start()
+            with step.impairing(Effect.NODE, [node]):
+                node.stop()
+                node.start()
+
+
+@action("backup verify")
+def verify(step: Context) -> None:
+    # The operator may have deleted all backups.
+    if step.cluster.target.valid_since == math.inf:
+        step.run("backup create")
+    step.run("backup verify")
+
+
+@action(name="rehearse-beside-production", weight=3, excludes_faults=True, database=Database.MANAGED)
+def rehearse(step: Context) -> None:
+    make_healthy(step.cluster)
+    wait_for_recovery_point(step.world, step.cluster.target.valid_since)
+    start_copy(step.world)

@@ -9,14 +9,22 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from functools import partial
 
+from .. import members
+from ..api import blueprint_archive
 from ..checks import finish_work
+from ..clients import EMPTY_BLUEPRINT
+from ..lab import network
 from ..lab.node import Node
-from ..recovery_points import compare_with_point, restore, wait_for_recovery_point
+from ..model.availability import REPORT_AGE_SECONDS, Effect
+from ..recovery_points import compare_with_point, prune_and_restore, restore, wait_for_recovery_point
 from ..report import NoEffect, Violation
-from .registry import Context, action
+from ..waiting import poll
+from .registry import Context, Database, action
 
 IN_PLACE = "--give-up-other-nodes --replace-database"
+RECOVER = "cluster recover --i-have-lost-the-majority"
 
 
 @contextmanager
@@ -24,7 +32,7 @@ def without_users(step: Context) -> Iterator[None]:
     finish_work(step.world)
     if step.node not in step.cluster.members:
         raise NoEffect("the node is no longer a member")
-    with step.world.clients.paused():
+    with step.world.clients.paused(), step.impairing(Effect.CLUSTER, []):
         yield
 
 
@@ -43,7 +51,7 @@ def continue_on(step: Context, survivor: Node) -> None:
     lost = [node for node in cluster.members if node is not survivor]
     cluster.members = [survivor]
     for node in lost:
-        cluster.retire(node)
+        members.retire(cluster, node)
     step.world.clients.file_versions.clear()
     cluster.target.valid_since = math.inf
     survivor.start()
@@ -52,11 +60,12 @@ def continue_on(step: Context, survivor: Node) -> None:
 
 def add_nodes(step: Context) -> None:
     """Usually takes the manual's last step. Otherwise, the following steps meet a cluster of one node."""
-    if step.chance(0.75):
-        # A refused join is repeated before the next check.
-        with suppress(NoEffect):
-            while len(step.cluster.members) < 3:
-                step.cluster.join(step.cluster.primary())
+    # A refused join is repeated before the next check.
+    with suppress(NoEffect):
+        if step.chance(0.6):
+            members.resize(step.cluster, 3)
+        elif step.chance(0.7):
+            members.join_without_start(step.cluster, step.cluster.primary())
 
 
 def restore_in_place(step: Context, point: datetime | None) -> None:
@@ -71,7 +80,7 @@ def restore_in_place(step: Context, point: datetime | None) -> None:
     continue_on(step, step.node)
 
 
-@action("backup restore", "backup hold cancel", weight=2, disrupts=True, excludes_faults=True)
+@action("backup restore", "backup hold cancel", "backup hold release", excludes_faults=True, database=Database.MANAGED)
 def restore_cluster(step: Context) -> None:
     """Restores everything, or the latest recovery point. The operator may first go back too far."""
     world = step.world
@@ -89,12 +98,12 @@ def restore_cluster(step: Context) -> None:
             compare_with_point(world, step.node, earlier)
         restore_in_place(step, latest)
         world.clients.check_durability(step.node, "restore")
-        step.cluster.run(step.node, "backup hold cancel --all")
-        step.cluster.run(step.node, "backup hold release --all")
+        step.run("backup hold cancel --all")
+        step.run("backup hold release --all")
     add_nodes(step)
 
 
-@action("backup claim", "cluster backup", "cluster restore", disrupts=True, excludes_faults=True)
+@action("backup claim", "cluster backup", "cluster restore", excludes_faults=True, database=Database.MANAGED)
 def move_to_new_machine(step: Context) -> None:
     """Restores the backups on a new machine, before or after the old nodes stop, and claims the target."""
     cluster = step.cluster
@@ -102,13 +111,13 @@ def move_to_new_machine(step: Context) -> None:
     uses_state_backup = stops_first and step.chance(0.6)
     state_file = step.world.lab / f"state-{step.world.clients.new_value()}"
     with without_users(step):
-        new = cluster.spare_machine()
+        new = members.spare_machine(cluster)
         wait_for_recovery_point(step.world, time.time())
         step.run(f"cluster backup {state_file}")
         if stops_first:
             shut_down(step)
         if uses_state_backup:
-            cluster.run(new, f"cluster restore {state_file}")
+            cluster.require(new, f"cluster restore {state_file}")
         restore(step.world, new, None)
         if not stops_first:
             shut_down(step)
@@ -118,26 +127,81 @@ def move_to_new_machine(step: Context) -> None:
     add_nodes(step)
 
 
-@action("cluster recover", weight=2, disrupts=True, excludes_faults=True, loses_workers=True)
-def recover(step: Context) -> None:
-    """Recovers the cluster on one node. The operator may be wrong in believing that the others are lost."""
-    cluster = step.cluster
-    command = "cluster recover --i-have-lost-the-majority"
-    are_others_lost = step.chance(0.5)
-    with without_users(step):
-        if are_others_lost:
-            step.node = cluster.primary()
-            # Files that only the lost nodes have may be lost.
-            step.run("files status")
-            for node in step.others():
-                cluster.retire(node)
-        step.node.stop()
-        result = cluster.run(step.node, command)
-        step.node.start()
+def wait_until_caught_up(step: Context, nodes: list[Node]) -> None:
+    """Waits until these nodes have the WAL that exists now. The users must have stopped."""
+
+    def positions() -> dict[str, int]:
+        status = step.cluster.status()
+        return status.wal_positions if status and len(status.wal_positions) == len(step.cluster.members) else {}
+
+    time.sleep(REPORT_AGE_SECONDS)
+    end = max(poll(positions).values(), default=0)
+    if not poll(lambda: all(positions().get(node.name, -1) >= end for node in nodes)):
+        raise Violation("recovery", f"the standbys do not catch up: {step.cluster.last_status}")
+
+
+def write_unneeded_data(step: Context, node: Node) -> None:
+    """Stores a secret and a blueprint that the model does not know, because the operator will give them up."""
+    name = f"unneeded-{step.world.clients.new_value()}"
+    archive = blueprint_archive({"blueprint.yaml": EMPTY_BLUEPRINT, "name": name.encode()})
+    send = partial(step.cluster.api.rest, node.ip)
+    secret = {"value": name, "update_if_exists": True}
+    is_stored = poll(lambda: send(f"PUT /secrets/{name}", secret).ok)
+    if not is_stored or not poll(lambda: send(f"PUT /blueprints/{name}", archive).code in (201, 409)):
+        raise Violation("availability", f"the majority of {node.name} stores nothing: {send('GET /tenants')}")
+
+
+def recover_on(step: Context, survivor: Node) -> None:
+    survivor.stop()
+    result = step.cluster.run(survivor, RECOVER)
     if not result.ok:
-        raise NoEffect("`cluster recover` was refused")
-    cluster.wait_until_serving(step.node)
-    # The clients use every running node until the operator has wiped the others.
-    time.sleep(10)
-    continue_on(step, step.node)
+        raise Violation("recovery", f"`{RECOVER}` failed: {result}")
+    continue_on(step, survivor)
+    step.world.clients.check_durability(survivor)
+
+
+def check_backups_and_add_nodes(step: Context) -> None:
+    if not step.world.external_database:
+        prune_and_restore(step.world)
     add_nodes(step)
+
+
+@action("cluster recover", weight=3, excludes_faults=True)
+def recover(step: Context) -> None:
+    """Recovers the cluster on any node. The others may have failed over and made a backup before they were lost."""
+    cluster = step.cluster
+    survivor = step.node
+    with without_users(step):
+        others = step.others()
+        step.run("files status")
+        wait_until_caught_up(step, [survivor])
+        survivor.stop()
+        cluster.expect_refusal(survivor, RECOVER)
+        if step.chance(0.8) and not step.world.external_database:
+            cluster.target.valid_since = math.inf
+            write_unneeded_data(step, others[0])
+            for node in others[:2]:
+                cluster.require(node, f"cluster set-active {node.name}")
+            cluster.require(others[0], "backup create")
+        for node in others:
+            members.lose(cluster, node)
+        recover_on(step, survivor)
+    check_backups_and_add_nodes(step)
+
+
+@action(name="lose-one-of-two", weight=3, excludes_faults=True)
+def lose_one_of_two(step: Context) -> None:
+    """One of two nodes is cut off while the clients write, and is then lost. The other must have every write."""
+    cluster = step.cluster
+    finish_work(step.world)
+    members.resize(cluster, 2)
+    lost = cluster.primary() if step.chance(0.7) else step.random.choice(cluster.members)
+    [survivor] = [node for node in cluster.members if node is not lost]
+    time.sleep(10)
+    with step.impairing(Effect.CLUSTER, []):
+        with network.dropping(network.between(lost.ip, network.NODES)):
+            time.sleep(10)
+            members.lose(cluster, lost)
+        with step.world.clients.paused():
+            recover_on(step, survivor)
+    check_backups_and_add_nodes(step)

@@ -1,14 +1,12 @@
-"""Actions on resource files and kept data."""
+"""Actions on resource files."""
 
-import shlex
 import time
 
 from ..clients import FILE_DIRECTORY, file_content
-from ..report import NoEffect
 from .registry import Context, action
 
 
-@action("files put", weight=6)
+@action("files put", weight=4)
 def put(step: Context) -> None:
     write_file(step, f"file-{step.random.randrange(4)}")
 
@@ -27,12 +25,15 @@ def write_file(step: Context, key: str) -> None:
 def earlier_version(step: Context) -> tuple[str, int, str]:
     if not step.world.clients.file_versions:
         put(step)
-    return step.random.choice(step.world.clients.file_versions)
+    # The cluster keeps ten previous versions of a file.
+    return step.random.choice(step.world.clients.file_versions[-4:])
 
 
 @action("files rm")
 def remove(step: Context) -> None:
     key, _, _ = earlier_version(step)
+    # The file may have been removed since.
+    write_file(step, key)
     write = step.world.clients.begin_write(key, None)
     step.run(f"files rm {FILE_DIRECTORY}/{key}")
     write.end = time.time()
@@ -48,18 +49,9 @@ def restore(step: Context) -> None:
     write.end = time.time()
 
 
-@action("files quarantine release")
-def release_quarantine(step: Context) -> None:
-    entries = [entry for group in step.run("files quarantine list").values() for entry in group]
-    if not entries:
-        raise NoEffect("the quarantine is empty")
-    step.run(f"files quarantine release {shlex.join(entries)}")
-
-
-@action("database lost-writes release")
-def release_lost_writes(step: Context) -> None:
-    names = step.run("database lost-writes list")["lost_writes"]
-    if not names:
-        raise NoEffect("the node keeps no data directory")
-    for name in names:
-        step.run(f"database lost-writes release {name} --delete-data")
+@action("files space")
+def free_space(step: Context) -> None:
+    keeps_history = step.chance(0.5)
+    if not keeps_history:
+        step.world.clients.file_versions.clear()
+    step.run(f"files space --free {'--keep-history' if keeps_history else ''}")

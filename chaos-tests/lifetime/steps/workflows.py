@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from ..cluster import names_of
 from ..model.health import Period
 from ..model.ledger import EVERYTHING, Request
 from ..report import NoEffect, Violation
@@ -165,7 +166,9 @@ def schedule(step: Context) -> None:
         user.delete(path)
         user.wait_until_idle(name)
         count = step.world.ledger.ticks.count(label)
-        if count != 1 and is_in_time and not step.world.health.may_interrupt_operations(created_at, time.time()):
+        # An operation that has not reached the cloud may have been lost on any node.
+        machines = set(step.world.ledger.machines_of(name, "network", created_at) or names_of(step.cluster.machines))
+        if count != 1 and is_in_time and not user.may_be_interrupted(machines, created_at):
             raise Violation("work", f"the only occurrence of {path} ran {count} times")
 
 

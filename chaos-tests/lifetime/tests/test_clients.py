@@ -16,6 +16,7 @@ def run_for_a_minute(read_code: int, write_code: int) -> HealthHistory:
     node = Mock()
     node.name = "node1"
     cluster = Mock(machines=[node], members=[node])
+    cluster.availability.judge.return_value = None
     cluster.last_status.members = [node.name]
     cluster.api.rest = respond
     cluster.api.consul = lambda ip, _token, request, _value: respond(ip, request)

@@ -4,8 +4,8 @@ import math
 from dataclasses import replace
 from unittest import TestCase
 
-from ..model.health import HealthHistory, Outcome, Period
-from ..model.ledger import EVERYTHING, Ledger, Request
+from ..model.health import HealthHistory, Outcome, Period, WorkerLoss
+from ..model.ledger import EVERYTHING, Call, Ledger, Request
 from ..model.registers import Access, Register, differences
 from ..model.usage import Usage, excess
 
@@ -52,12 +52,12 @@ class RegisterTest(TestCase):
 class LedgerTest(TestCase):
     def setUp(self) -> None:
         self.violations: list[str] = []
-        self.lost_worker = False
-        self.ledger = Ledger(lambda _start, _end: self.lost_worker, self.violations.append)
+        self.lost_worker: str | None = None
+        self.ledger = Ledger(lambda machine, _start, _end: machine == self.lost_worker, self.violations.append)
         self.server = self.send("create", "token")
 
     def send(self, verb: str, argument: str, instance: str = "server_1") -> str:
-        return self.ledger.apply(1, "shop", instance, verb, argument)
+        return self.ledger.apply(Call(1, "node1"), "shop", instance, verb, argument)
 
     def assert_reported(self, text: str) -> None:
         self.assertEqual(len(self.violations), 1, self.violations)
@@ -78,7 +78,7 @@ class LedgerTest(TestCase):
 
     def test_only_the_owner_may_destroy_a_resource(self) -> None:
         with self.ledger.requested("shop", Request(EVERYTHING)):
-            self.ledger.apply(1, "blog", "server_2", "destroy", self.server)
+            self.ledger.apply(Call(1, "node1"), "blog", "server_2", "destroy", self.server)
         self.assert_reported("another deployment")
 
     def test_dead_host_may_be_destroyed_once(self) -> None:
@@ -87,13 +87,20 @@ class LedgerTest(TestCase):
         self.send("destroy", self.server)
         self.assert_reported("destroyed twice")
 
-    def test_only_a_lost_worker_allows_a_repetition(self) -> None:
+    def test_only_the_loss_of_its_own_worker_lets_a_resource_leak(self) -> None:
+        for machine, expected in (("node2", [self.server]), ("node1", [])):
+            self.lost_worker = machine
+            self.ledger.excuse_leaks("shop", since=0, now=5)
+            self.assertEqual(self.ledger.tracked("shop"), expected)
+
+    def test_only_the_loss_of_its_own_worker_allows_a_repetition(self) -> None:
+        self.lost_worker = "node2"
         with self.ledger.requested("shop", Request(EVERYTHING)):
             self.send("begin", "delete")
             self.send("destroy", self.server)
             self.send("begin", "delete")
             self.assert_reported("was repeated")
-            self.lost_worker = True
+            self.lost_worker = "node1"
             self.send("begin", "delete")
             self.send("destroy", self.server)
         self.assertEqual(self.violations, [])
@@ -114,10 +121,11 @@ class HealthTest(TestCase):
 
     def test_only_an_outage_or_a_lost_worker_excuses_an_interruption(self) -> None:
         commits = [Outcome(at, "node1", "secret", None) for at in range(200)]
-        history = HealthHistory(commits, worker_losses=[Period(10, 20)])
-        self.assertTrue(history.may_interrupt_operations(15, 30))
-        self.assertFalse(history.may_interrupt_operations(100, 150))
-        self.assertTrue(history.may_interrupt_operations(190, 230))
+        history = HealthHistory(commits, worker_losses=[WorkerLoss(frozenset(["node1"]), Period(10, 20))])
+        self.assertTrue(history.may_interrupt_operations("node1", 15, 30))
+        self.assertFalse(history.may_interrupt_operations("node2", 15, 30))
+        self.assertFalse(history.may_interrupt_operations("node1", 100, 150))
+        self.assertTrue(history.may_interrupt_operations("node2", 190, 230))
 
 
 class UsageTest(TestCase):

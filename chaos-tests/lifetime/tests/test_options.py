@@ -7,7 +7,7 @@ from unittest import TestCase
 
 from ..options import parse_options
 
-REQUIRED = ["--program", __file__, "--python-environment", "."]
+REQUIRED = ["--program", __file__, "--aging-tool", __file__, "--python-environment", "."]
 
 
 class OptionsTest(TestCase):
