@@ -122,6 +122,8 @@ class Runner:
                 world.faults.wait()
             with world.operator:
                 self._take(step, slot)
+            # Most commands are so quick that they would all meet only the beginning of a fault.
+            poll(world.faults.is_idle, timeout=step.number % 12)
 
     def _take(self, step: Step, slot: Slot) -> None:
         definition = DEFINITIONS[step.name]

@@ -64,6 +64,9 @@ class Faults:
             future.result()
         self._subjects[self._executor.submit(task)] = subject
 
+    def is_idle(self) -> bool:
+        return all(future.done() for future in self._subjects)
+
     def wait(self) -> None:
         for future in list(self._subjects):
             future.result()
