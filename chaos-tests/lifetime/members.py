@@ -46,7 +46,7 @@ def join_without_start(cluster: Cluster, peer: Node) -> None:
 
 def replace(cluster: Cluster, old: Node, peer: Node) -> None:
     """Starts a replacement. The next check wipes an old machine that is still running."""
-    with may_be_removed(cluster, old):
+    with _may_be_removed(cluster, old):
         new = _admit(cluster, peer, f"--replace {old.name}")
         _start(cluster, new)
         if old.is_lost:
@@ -58,12 +58,12 @@ def replace(cluster: Cluster, old: Node, peer: Node) -> None:
 
 def remove(cluster: Cluster, node: Node, peer: Node) -> None:
     """Removes a node with a command on the peer, which may be the node itself."""
-    with may_be_removed(cluster, node):
+    with _may_be_removed(cluster, node):
         cluster.require(peer, "cluster leave" if peer is node else f"cluster remove {node.name}")
         retire(cluster, node)
 
 
-def may_be_removed(cluster: Cluster, node: Node) -> AbstractContextManager[None]:
+def _may_be_removed(cluster: Cluster, node: Node) -> AbstractContextManager[None]:
     """A removal can take effect although its command has failed, so the node need not return."""
     removal = Impairment("removal", Effect.NODE, names_of([node]), is_action=True, return_seconds=math.inf)
     return cluster.impaired(removal)

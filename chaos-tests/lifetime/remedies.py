@@ -98,9 +98,6 @@ def _apply_remedy(cluster: Cluster, cause: Cause) -> None:
         cluster.run(cluster.primary(), command.format(node=named[0].name if named else ""))
     if cause.code == "backup_unreadable":
         cluster.target.valid_since = math.inf
-    has_old_keys = cause.code == "node_unreachable" and "UnknownIssuer" in cause.why and named
-    if has_old_keys and named[0].reverted_generation == named[0].generation and not named[0].is_lost:
-        members.lose(cluster, named[0])
 
 
 def release_quarantine(cluster: Cluster, node: Node) -> bool:

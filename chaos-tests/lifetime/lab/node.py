@@ -31,7 +31,6 @@ class Node(Machine):
         self.restart_after = 0.0
         # This number changes when earlier images of the disk become unusable.
         self.generation = 0
-        self.reverted_generation: int | None = None
         self.freezer = Freezer()
 
     def configure(self, settings: dict[str, Any]) -> None:
@@ -91,7 +90,6 @@ class Node(Machine):
             self.save_logs()
             self.power_off()
             image.replace(self.image)
-            self.reverted_generation = self.generation
             self.power_on()
 
     def freeze_disk(self) -> None:

@@ -9,7 +9,7 @@ from ..lab.node import Node
 from ..model.availability import Effect
 from ..recovery_points import prune_and_restore
 from ..remedies import replace_lost_machine
-from ..report import NoEffect
+from ..report import NoEffect, Violation
 from ..waiting import poll
 from ..world import EVERYTHING
 from .process_faults import stall
@@ -171,11 +171,21 @@ def revert_disk(step: Context) -> None:
         if not poll(is_redundant, timeout=60) or node.generation != generation:
             image.unlink()
             raise NoEffect("the node has been replaced, or the other nodes are not all working")
-        # The cluster rejects an image from before a key rotation, so the node need not return.
-        with members.may_be_removed(cluster, node), step.impairing(Effect.NODE, [node], needs_copy=True):
+        with step.impairing(Effect.NODE, [node], needs_copy=True):
             node.revert_to(image)
             node.start()
             # The node must have compared itself with the others before the next step may stop them.
-            has_returned = poll(lambda: cluster.api.rest(node.ip, "GET /tenants").ok, timeout=90)
-        if has_returned and poll(is_redundant, timeout=90) and not step.world.external_database:
+            if not poll(lambda: cluster.api.rest(node.ip, "GET /tenants").ok or has_old_keys(step), interval=3):
+                raise Violation("recovery", f"{node.name} does not return from its revert: {cluster.last_status}")
+            if has_old_keys(step):
+                members.lose(cluster, node)
+                replace_lost_machine(cluster, node, uses_one_command=True)
+        if poll(is_redundant, timeout=90) and not step.world.external_database:
             prune_and_restore(step.world)
+
+
+def has_old_keys(step: Context) -> bool:
+    """Returns whether the cluster rejects the node's image, because it is from before the end of a key rotation."""
+    status = step.cluster.status()
+    is_unreachable = status and "node_unreachable" in status.codes
+    return bool(is_unreachable) and "UnknownIssuer" in step.cluster.query(step.others()[0], "doctor --json").output
