@@ -8,15 +8,13 @@ from .. import members
 from ..lab.node import Node
 from ..model.availability import Effect
 from ..recovery_points import prune_and_restore
-from ..remedies import replace_lost_machine
+from ..remedies import make_healthy, replace_lost_machine
 from ..report import NoEffect, Violation
 from ..waiting import poll
 from ..world import EVERYTHING
 from .process_faults import stall
 from .registry import Context, fault
 
-# These causes do not affect a node's ability to report its position after a revert.
-HARMLESS_CAUSES = {"failover_paused", "node_drained", "no_base_backup", "settings_not_applied", "broker_unavailable"}
 # A slow disk stops for this many seconds at a time, which is below every timeout.
 DISK_STOP = 0.8
 
@@ -86,20 +84,16 @@ def power_cut_everywhere(step: Context) -> None:
         node.power_on()
 
 
-def has_three_complete_nodes(step: Context) -> bool:
-    cluster = step.cluster
-    return len(cluster.members) >= 3 and not cluster.leaving and cluster.availability.is_settled()
-
-
 @fault("lose-machine", weight=4)
 def lose_machine(step: Context) -> None:
     """A machine never returns. The operator replaces it after the step's duration, or else in the next check."""
     cluster = step.cluster
     with step.world.operator:
+        members.resize(cluster, max(3, len(cluster.members)))
         if not poll(lambda: cluster.availability.has_all_copies() and not cluster.leaving, timeout=60):
             raise NoEffect("a node is still copying the data, or another machine is lost")
-        if step.node not in cluster.members or len(cluster.members) < 3:
-            raise NoEffect("the node is not one of at least three members")
+        if step.node not in cluster.members:
+            raise NoEffect("the node is no longer a member")
         members.lose(cluster, step.node)
     time.sleep(step.seconds)
     with step.world.operator, suppress(NoEffect):
@@ -155,22 +149,20 @@ def revert_disk(step: Context) -> None:
     node = step.node
     cluster = step.cluster
 
-    def is_redundant() -> bool:
-        status = cluster.status()
-        return bool(status and status.codes <= HARMLESS_CAUSES and has_three_complete_nodes(step))
-
     with step.world.operator:
-        if not poll(is_redundant, timeout=60) or node not in cluster.members:
-            raise NoEffect("the node is not one of at least three working members")
+        make_healthy(cluster)
+        if node not in cluster.members:
+            raise NoEffect("the node is no longer a member")
         generation = node.generation
         with step.impairing(Effect.NODE, [node]):
             image = node.take_image()
     time.sleep(step.seconds)
 
     with step.world.operator:
-        if not poll(is_redundant, timeout=60) or node.generation != generation:
+        make_healthy(cluster)
+        if node.generation != generation:
             image.unlink()
-            raise NoEffect("the node has been replaced, or the other nodes are not all working")
+            raise NoEffect("the node has been replaced")
         with step.impairing(Effect.NODE, [node], needs_copy=True):
             node.revert_to(image)
             node.start()
@@ -180,7 +172,8 @@ def revert_disk(step: Context) -> None:
             if has_old_keys(step):
                 members.lose(cluster, node)
                 replace_lost_machine(cluster, node, uses_one_command=True)
-        if poll(is_redundant, timeout=90) and not step.world.external_database:
+        make_healthy(cluster)
+        if not step.world.external_database:
             prune_and_restore(step.world)
 
 

@@ -95,7 +95,7 @@ class Context:
         if self._definition.kind == Kind.FAULT and self._definition.subject == NODE:
             nodes = [node for node in nodes if node not in self.world.faults.nodes]
             if not nodes:
-                raise NoEffect("another fault has the only node")
+                raise NoEffect("no node is without a fault")
         return nodes
 
     def others(self) -> list[Node]:
