@@ -17,11 +17,10 @@ use conclave_net::NodeIdentity;
 use conclave_postgres::{Launcher, SegmentSize, StoppedDatabase, run_program};
 use conclave_runtime::account::Account;
 use serde_json::{Map, Value};
-use tokio_postgres::NoTls;
 
 use crate::benchmark::Silent;
 use crate::cluster::accessible_tempdir;
-use crate::ledger::superuser_login;
+use crate::ledger::{open, superuser_login};
 use crate::{AddressLock, TestCluster, clocks, poll_until, program};
 
 const AGE_DAYS: u32 = 3653;
@@ -166,9 +165,7 @@ pub async fn fill_wal_retention(config: &NodeConfig) -> Result<()> {
     let identity = NodeIdentity::load(&identity_dir(&config.data_dir))?;
     let mut login = superuser_login(&identity);
     login.host_path(config.data_dir.join("postgres/run"));
-    let (primary, connection) = login.connect(NoTls).await?;
-    // An error of the connection fails the next statement.
-    tokio::spawn(connection);
+    let primary = open(&login).await?;
     let sql =
         "SELECT pg_size_bytes(current_setting('wal_keep_size')) / pg_size_bytes(current_setting('wal_segment_size'))";
     let segments: i64 = primary.query_one(sql, &[]).await?.get(0);
