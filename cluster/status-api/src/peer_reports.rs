@@ -34,6 +34,11 @@ pub(crate) enum ReportError {
     Timeout(Duration),
     #[error("its manager refuses connections")]
     Refused,
+    #[error(
+        "the cluster does not trust its certificate (UnknownIssuer), as after a revert to an image from before a key \
+         rotation; stop that node, and replace it"
+    )]
+    Untrusted,
     #[error("the connection to it fails; `conclave doctor` shows the error")]
     Request,
     #[error("its report cannot be read, because it runs an incompatible release")]
@@ -192,9 +197,13 @@ async fn request(consensus: &Consensus, node: NodeId) -> PeerResponse {
 fn request_error(node: NodeId, error: &ConsensusError) -> ReportError {
     tracing::debug!(%node, %error, "failed to request a node's report");
     // A gRPC status keeps only the text of its cause.
-    match error.to_string().to_lowercase().contains("connection refused") {
-        true => ReportError::Refused,
-        false => ReportError::Request,
+    let text = error.to_string().to_lowercase();
+    if text.contains("connection refused") {
+        ReportError::Refused
+    } else if text.contains("unknownissuer") {
+        ReportError::Untrusted
+    } else {
+        ReportError::Request
     }
 }
 

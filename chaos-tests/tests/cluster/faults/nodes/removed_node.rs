@@ -178,3 +178,30 @@ async fn check_removal(test: TestCluster) {
         assert!(request_status(&current_ca).await.is_ok(), "node{number}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_says_why_an_image_from_before_a_key_rotation_is_rejected() {
+    let test = TestCluster::minimal(3).await;
+    let data_dir = test.cluster.node(3).data_dir;
+    let image = test.dir().join("image");
+    test.stop(3).await;
+    let copied = Command::new("cp").arg("-a").args([&data_dir, &image]).status();
+    assert!(copied.unwrap().success());
+    test.cluster.start(3).await.unwrap();
+    test.wait_for_recovery(1).await;
+    let old_identity = forge_identity(&image).await;
+    let rotate = ["cluster", "certificates", "rotate"];
+    test.conclave(1, &rotate).unwrap_or_else(|error| test.fail(&error));
+    let address = test.cluster.node(2).address.to_string();
+    wait_for("the old keys to be rejected", TIMEOUT, || async {
+        is_rejected(&old_identity, 2, &address, 8300).await.then_some(())
+    })
+    .await;
+
+    test.stop(3).await;
+    std::fs::remove_dir_all(&data_dir).unwrap();
+    std::fs::rename(&image, &data_dir).unwrap();
+    test.cluster.start(3).await.unwrap();
+    let names_the_reason = |status: &Value| status["causes"].to_string().contains("UnknownIssuer");
+    test.wait_for_status(2, "the reason", names_the_reason).await;
+}
