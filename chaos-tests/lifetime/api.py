@@ -44,8 +44,7 @@ class Cause:
     @property
     def expires(self) -> bool:
         """Returns whether the cause describes the last minutes, so that only time ends it."""
-        is_rejected_write = self.code == "metrics_unavailable" and "rejected a write" in self.why
-        return is_rejected_write or self.code in ("node_flapping", "frequent_elections", "packet_loss", "restart_loop")
+        return self.code in ("node_flapping", "frequent_elections", "packet_loss", "restart_loop")
 
 
 @dataclass(frozen=True)

@@ -318,6 +318,8 @@ fn write_error(response: &str) -> MetricsError {
             dropped,
             reason: shorten(reason),
         },
+        // InfluxDB stops waiting for a slow disk after 10 seconds. It has no objection to the points.
+        None if response.trim() == r#"{"error":"timeout"}"# => MetricsError::Unavailable("a write timed out".into()),
         None => MetricsError::Rejected(shorten(response)),
     }
 }
@@ -350,9 +352,13 @@ mod tests {
             write_error(response).to_string(),
             "InfluxDB dropped 3 points: max-series-per-database limit exceeded: (2)"
         );
-        assert!(matches!(
-            write_error(r#"{"error":"timeout"}"#),
-            MetricsError::Rejected(_)
-        ));
+    }
+
+    #[test]
+    fn a_write_that_timed_out_can_be_retried_and_an_invalid_one_cannot() {
+        let timeout = write_error("{\"error\":\"timeout\"}\n");
+        assert!(matches!(timeout, MetricsError::Unavailable(_)));
+        let invalid = write_error(r#"{"error":"unable to parse 'timeout': missing fields"}"#);
+        assert!(matches!(invalid, MetricsError::Rejected(_)));
     }
 }
