@@ -2,6 +2,7 @@
 
 import json
 import math
+import time
 from dataclasses import replace
 from typing import Unpack
 
@@ -23,13 +24,17 @@ def run_anywhere(step: Context, arguments: str) -> None:
 
 
 def simple_action(*variants: str, after: str = "", **options: Unpack[Options]) -> None:
-    """Defines an action that runs one of these command lines. `after` is a command that gives it something to do."""
+    """Defines an action that runs one of these command lines. `after` is a command that gives it something to do.
+
+    `{unique}` stands for a name that both commands share, and that no earlier step has used.
+    """
 
     @action(command_of(variants[0]), **options)
     def run(step: Context) -> None:
+        unique = time.strftime("%H%M%S") + str(step.random.randint(1000, 9999))
         if after:
-            run_anywhere(step, after)
-        run_anywhere(step, step.random.choice(variants))
+            run_anywhere(step, after.replace("{unique}", unique))
+        run_anywhere(step, step.random.choice(variants).replace("{unique}", unique))
 
 
 simple_action("cluster set-active {node}", weight=3)
@@ -50,8 +55,8 @@ simple_action("cluster certificates replace-authority --clients-know-it", after=
 simple_action("cluster certificates confirm-renewal")
 simple_action("admin reset-password --user alice")
 simple_action("consul acl enabled", "consul acl disabled")
-simple_action("database login create reports", "database login create reports --writes", database=Database.MANAGED)
-simple_action("database login remove reports", after="database login create reports", database=Database.MANAGED)
+simple_action("database login create r{unique}", "database login create w{unique} --writes", database=Database.MANAGED)
+simple_action("database login remove r{unique}", after="database login create r{unique}", database=Database.MANAGED)
 simple_action("secrets rotate-key", weight=2)
 simple_action("files scrub")
 

@@ -42,7 +42,8 @@ def revert_beside_a_lagging_node(step: Context) -> None:
         cluster.wait_until_serving(reverted)
         witness.power_on()
         wait_for_cause(step, "database_writes_lost")
-        if not release_lost_writes(cluster, witness):
+        # The node copies the primary before it sets its own database aside.
+        if not poll(lambda: release_lost_writes(cluster, witness), timeout=180):
             raise Violation("durability", f"{witness.name} has not kept the lost writes")
         wait_for_cause(step, "raft_entries_lost")
         if not poll(lambda: release_quarantine(cluster, witness), timeout=60):
