@@ -58,7 +58,7 @@ def check_searches(admin):
     assert ids(deployments.list(_search_name="Second", _search="bed1")) == ["bed1", "bed2"]
     assert ids(deployments.list(_dependencies_of="bed1")) == []
     assert ids(deployments.list(_environments_only=True)) == []
-    refused(400, "bad_parameters_error", lambda: deployments.list(_colour="red"))
+    assert len(deployments.list(_colour="red")) == len(deployments.list())
     assert ids(admin.next.blueprints.list(constraints={"valid_values": ["bed", "other"]})) == ["bed"]
     admin.next.deployments_filters.create("second", [rule("id", "any_of", "bed2")])
     assert ids(deployments.list(constraints={"filter_id": "second"})) == ["bed2"]

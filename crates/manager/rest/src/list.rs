@@ -2,6 +2,7 @@
 
 use std::marker::PhantomData;
 
+use axum::http::Method;
 use conclave_model::{List, ListMetadata, ListOptions, Pagination, Strictness, parse_bool};
 use conclave_runtime::compute;
 use conclave_services::{Error, Result, Session, rules};
@@ -19,18 +20,6 @@ use crate::reply::{Include, Model, Rendered};
 const EVENTS_PAGE_SIZE: i64 = 10_000;
 /// Pages up to this size serialize within milliseconds, so they are serialized on the request's thread.
 const INLINE_SERIALIZE_BYTES_MAX: usize = 512 << 10;
-/// Parameters that clients send to lists for which they have no meaning, or that request data that is always included.
-const IGNORED_PARAMETERS: [&str; 9] = [
-    "_evaluate_functions",
-    "_get_data",
-    "_group_id",
-    "_include_metadata",
-    "_include_system_workflows",
-    "_instance_context",
-    "_instance_counts",
-    "_reserved",
-    "_skip_value",
-];
 
 /// A page of a list as a response.
 pub(crate) type Listed<T> = Result<Rendered<List<T>>>;
@@ -44,6 +33,7 @@ pub(crate) struct Selection<T> {
     pub(crate) filters: Vec<StoredFilter>,
     include: Option<String>,
     size: i64,
+    unknown_option: Option<String>,
     model: PhantomData<fn() -> T>,
 }
 
@@ -53,12 +43,19 @@ impl<T: View> Input for Selection<T> {
     async fn extract(request: &mut Incoming) -> Result<Self> {
         let session = request.session().await?;
         let options = request.take_query()?;
-        Self::new(
+        let selection = Self::new(
             session.scope(),
             session.page_size,
             options,
             std::mem::take(&mut request.query),
-        )
+        )?;
+        // A read ignores unknown options, as in Cloudify, because official plugins misspell some.
+        match &selection.unknown_option {
+            Some(key) if request.parts.method == Method::DELETE => {
+                Err(Error::bad_request(format!("this manager does not support {key} here")))
+            }
+            _ => Ok(selection),
+        }
     }
 
     fn describe(operation: &mut OperationDescription<'_>) {
@@ -102,6 +99,7 @@ impl<T: View> Selection<T> {
             ..ListQuery::all(scope)
         };
         let mut stored = Vec::new();
+        let mut unknown_option = None;
         for (key, value) in filters {
             if let Some(filter) = StoredFilter::parse(resource, &key, &value) {
                 stored.push(filter);
@@ -110,8 +108,8 @@ impl<T: View> Selection<T> {
                 query.rules.extend(is_set.then(rules::environments));
             } else if key.starts_with('_') && !resource.supports_field(&key) {
                 // An unknown flag that is false has no effect, so it is accepted.
-                if !IGNORED_PARAMETERS.contains(&key.as_str()) && parse_bool(&value) != Some(false) {
-                    return Err(Error::bad_request(format!("this manager does not support {key} here")));
+                if parse_bool(&value) != Some(false) {
+                    unknown_option = Some(key);
                 }
             } else if resource == Resource::EVENTS && ["operation", "message"].contains(&field(&key).as_str()) {
                 query.like.push((field(&key), value));
@@ -127,6 +125,7 @@ impl<T: View> Selection<T> {
             filters: stored,
             include: options._include,
             size,
+            unknown_option,
             model: PhantomData,
         })
     }
@@ -319,9 +318,9 @@ mod tests {
         ] {
             assert!(select::<Node>(options.clone(), "").is_err(), "{options}");
         }
-        assert!(select::<Node>(json!({}), "_colour=false").is_ok());
-        assert!(select::<Node>(json!({}), "_colour=red").is_err());
-        assert!(select::<Node>(json!({}), "_filter_id=mine").is_err());
+        let unknown_option = |query| select::<Node>(json!({}), query).unwrap().unknown_option;
+        assert_eq!(unknown_option("_colour=false"), None);
+        assert_eq!(unknown_option("_colour=red").unwrap(), "_colour");
         let unknown = select::<Node>(json!({"_include": "id,nope"}), "")
             .unwrap()
             .include::<Node>();
