@@ -161,6 +161,7 @@ fn only_queries_logins_and_workflow_reports_run_without_a_transaction() {
         "POST /searches/",
         "POST /metrics/",
         "POST /evaluate/functions",
+        "POST /execution-previews",
         "POST /events",
         "POST /tokens",
         "POST /tasks_graphs",

@@ -76,11 +76,9 @@ async fn changed_inputs_are_applied_although_no_drift_is_reported() {
     let without_update = BLUEPRINT.replace("update: {", "pull: {");
     api.deploy("fixed", &without_update, FILES).await;
     api.run("fixed", "install", json!({})).await;
-    let execution = update(&api, "fixed", resize("large")).await;
-    assert!(
-        execution["error"].to_string().contains("have no update operation"),
-        "{execution}"
-    );
+    let request = "POST /deployment-updates/fixed/update/initiate";
+    api.assert_rejected(request, resize("large"), &["400", "have no update operation"])
+        .await;
     assert_eq!(
         api.get("/deployments/fixed").await["inputs"]["settings"]["size"],
         "small"

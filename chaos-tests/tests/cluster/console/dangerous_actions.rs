@@ -50,7 +50,7 @@ async fn commands_and_the_confirmation_follow_the_form() {
     browser.wait_for_text(".alert", "Nothing has started");
     browser.wait_for_text(
         "#loss",
-        "This deletes the only instance of db_host, including orders_db, redis",
+        "This deletes 3 instances (1 of db_host, 1 of orders_db, 1 of redis)",
     );
     browser.screenshot_into("CONCLAVE_ALL_PICTURES", "scale-in");
     assert!(estate.api.list("/executions?workflow_id=scale").await.is_empty());
@@ -94,9 +94,9 @@ async fn a_focused_resume_button_never_moves_to_another_deployment() {
         "Resume uninstall"
     );
 
-    browser.click(".needs .row > button:text('Resume uninstall')");
-    browser.wait_for_text(":popover-open", "continues to delete instances");
-    browser.fill_and_submit(":popover-open input[pattern]", "second");
+    browser.click(".needs button:text('Resume uninstall')");
+    browser.wait_for_text("#loss", "This deletes 1 instance (1 of app)");
+    browser.fill_and_submit("[name=confirmation]", "second");
     browser.wait_for_text("#details", uninstall["id"].as_str().unwrap());
     browser.wait_for_text("#log .run", "<b>green</b>");
     api.finish(&uninstall["id"]).await;

@@ -105,16 +105,16 @@ async fn update_is_previewed_before_it_is_applied() {
     );
     browser.fill(&input("release"), "2.5.0");
     browser.keys("Tab");
-    browser.wait_for_text("#changes tr:has-text('inputs.release')", "2.4.1");
+    browser.wait_for_text("#changes h3:has-text('inputs.release') + pre del", "2.4.1");
     browser.wait_for_text(
         ".head",
         "1 instance to remove, 3 instances to reinstall, 1 instance to add",
     );
     browser.screenshot("update");
     let overflow = browser.run(
-        "return await page.locator('#changes .scroll').evaluate(table => {
-            for (const cell of table.querySelectorAll('td:not(:first-child)')) cell.append('x'.repeat(80));
-            return table.scrollWidth - table.clientWidth;
+        "return await page.locator('#changes').evaluate(changes => {
+            for (const part of changes.querySelectorAll('h3 code, ins')) part.append('x'.repeat(200));
+            return changes.scrollWidth - changes.clientWidth;
         })",
         &[],
     );

@@ -10,6 +10,7 @@ mod policies;
 mod roles;
 mod run_form;
 mod webhooks;
+mod working_day;
 
 use conclave_localcluster::Progress;
 

@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::form_data::FormData;
 use crate::status_icons::StatusIcon;
+use crate::value_text::Syntax;
 
 /// Renders the line below a page's title: an icon, the status in bold, and details.
 pub(crate) fn status_line(icon: StatusIcon, status: impl Render, details: impl Render) -> Markup {
@@ -45,8 +46,10 @@ pub(crate) fn copy_button() -> Markup {
     html! { button.quiet type="button" data-copy { "Copy" } }
 }
 
+/// Renders a value as a form shows it, so a string that looks like another type has quotes.
 pub(crate) fn render_value(value: &Value) -> Markup {
-    html! { @match value { Value::String(text) => (text), other => code { (other) } } }
+    let text = Syntax::Untyped.print(value);
+    html! { @if *value == text { span.lines { (text) } } @else { code { (value) } } }
 }
 
 /// Renders a JSON object as a sorted list of names and values, or `empty_text` if it has no entries.

@@ -22,6 +22,7 @@ mod render_budget;
 mod runbook;
 mod single_sign_on;
 mod status_icons;
+mod value_text;
 mod visitor;
 
 use axum::Router;

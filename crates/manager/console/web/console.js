@@ -461,6 +461,15 @@ document.addEventListener('input', async (event) => {
   if (field.value === term) all('#suggestions')[0].replaceChildren(...[...parse(page).querySelectorAll('main td a')].slice(0, 8));
 });
 
+/** A text field is a text area, so that pasted line breaks survive. While it has one line, Enter submits its form. */
+document.addEventListener('keydown', (event) => {
+  const field = /** @type {HTMLTextAreaElement} */ (event.target);
+  const isPlainEnter = event.key === 'Enter' && !event.shiftKey && !event.isComposing;
+  if (!isPlainEnter || !field.matches('textarea[data-line]') || field.value.includes('\n')) return;
+  event.preventDefault();
+  field.form?.requestSubmit(field.form.querySelector('button:not([type=button])'));
+});
+
 document.addEventListener('keydown', (event) => {
   const isTyped = /** @type {Element} */ (event.target).closest('input, textarea, select');
   if (event.ctrlKey || event.metaKey) {

@@ -57,10 +57,14 @@ impl From<StoreError> for StartError {
 pub enum UpdateError {
     /// The new blueprint contains changes that an update cannot apply.
     #[error(
-        "Cannot update: unsupported steps found: {0}. An update cannot change a node's type or container, a \
-         relationship's properties, or a group's members: remove the item in one update and add it again in another"
+        "Cannot update: unsupported steps found: {0}. To change a node's type or container, or a relationship's \
+         properties, remove the item in one update and add it again in another. A change of a scaling group's members \
+         needs a new deployment"
     )]
     Unsupported(String),
+    /// The workflow would fail before its first operation.
+    #[error("{0}")]
+    Rejected(String),
     /// The new blueprint and the inputs do not form a valid deployment.
     #[error("{0}")]
     Validation(BlueprintError),

@@ -83,10 +83,12 @@ impl Executor {
     /// Creates an execution for each deployment. An execution that cannot run on its deployment is created as failed.
     ///
     /// # Errors
-    /// Fails if the workflow cannot run on any of the deployments. Nothing is stored then.
+    /// Fails if the workflow cannot run on any of the deployments. Nothing is stored then. An empty deployment group
+    /// succeeds, as in Cloudify.
     pub async fn group_start(&self, group_request: &ExecutionGroupRequest) -> Result<Uuid, StartError> {
         let prepared = self.group_prepare(group_request).await?;
-        if prepared.iter().all(|(_, rejection)| rejection.is_some()) {
+        let is_empty_group = prepared.is_empty() && group_request.deployment_group.is_some();
+        if !is_empty_group && prepared.iter().all(|(_, rejection)| rejection.is_some()) {
             let first = prepared.into_iter().find_map(|(_, rejection)| rejection);
             return Err(first.unwrap_or_else(|| StartError::Illegal("there are no deployments to run it on".into())));
         }

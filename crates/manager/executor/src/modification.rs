@@ -1,6 +1,6 @@
 //! Deployment modifications, which add or remove node instances. The scale workflows and API clients use them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use conclave_blueprint::deployment::{DeploymentRequest, deployment_plan};
 use conclave_blueprint::modification::{Changes, Modification, ModificationInput, modify};
@@ -8,8 +8,8 @@ use conclave_blueprint::topology::Instance;
 use conclave_blueprint::{Map, Plan, Value as PlanValue};
 use conclave_model::DeploymentId;
 use conclave_store::{DeploymentRows, NewInstance, NewModification, WritableResource};
-use conclave_workflow::rows::{Node, NodeInstance, ScalingGroups, null_as_default};
-use conclave_workflow::{Effect, Phase, Program, Scaling, Topology};
+use conclave_workflow::rows::{ScalingGroups, null_as_default};
+use conclave_workflow::{Effect, Phase, Program, Scaling};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -17,9 +17,9 @@ use uuid::Uuid;
 use crate::Executor;
 use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, internal_error};
-use crate::graphs::unreadable_deployment;
 use crate::rows::{RandomSuffix, new_instances};
 use crate::run::{Run, StopReason};
+use crate::topology::stored_topology;
 
 fn fatal(error: impl std::fmt::Display) -> StopReason {
     StopReason::Fatal(error.to_string())
@@ -54,14 +54,8 @@ impl Run {
         } else {
             self.retry(|| store.modification_get(claim)).await?.unwrap_or_default()
         };
-        let both = ["added_and_related", "removed_and_related"].into_iter();
-        let instances = both.flat_map(|list| lists[list].as_array().into_iter().flatten());
-        let marked = instances.filter(|instance| !instance["modification"].is_null());
         Ok(Phase {
-            instances: marked
-                .filter_map(|instance| instance["id"].as_str())
-                .map(str::to_owned)
-                .collect(),
+            instances: marked_instances(&lists, &["added_and_related", "removed_and_related"]),
             ..Phase::succeeded(format!("{effect:?}"))
         })
     }
@@ -75,11 +69,10 @@ impl Run {
         let stored = self
             .retry(|| store.blueprint_plan_get(&claim.tenant, &claim.blueprint))
             .await?;
-        let topology = to_topology(&rows).map_err(unreadable_deployment)?;
-        let groups: ScalingGroups = null_as_default(&rows.deployment.scaling_groups).map_err(unreadable_deployment)?;
-        let scaling = program.scaling(&topology, &groups).map_err(fatal)?;
-        let planning = plan(rows, stored, to_nodes_param(&scaling), json!({}));
-        planning.await.map_err(fatal)
+        let program = program.clone();
+        // Planning time grows with the deployment's size, so planning must not block an async worker thread.
+        let planning = conclave_runtime::compute(move || plan_scaling(&program, &rows, &stored));
+        planning.await?.map_err(fatal)
     }
 }
 
@@ -104,35 +97,24 @@ impl Executor {
     }
 }
 
-/// Builds the topology from a deployment's rows. It fails if one of their JSON columns is malformed.
-fn to_topology(rows: &DeploymentRows) -> Result<Topology, serde_json::Error> {
-    let mut nodes = Vec::new();
-    for row in &rows.nodes {
-        nodes.push(Node {
-            id: row.id.to_string(),
-            type_hierarchy: row.type_hierarchy.clone(),
-            host_id: row.host_id.as_ref().map(ToString::to_string),
-            properties: row.properties.clone(),
-            operations: null_as_default(&row.operations)?,
-            relationships: null_as_default(&row.relationships)?,
-            number_of_instances: Some(row.number_of_instances.into()),
-            min_number_of_instances: Some(row.min_number_of_instances.into()),
-            max_number_of_instances: Some(row.max_number_of_instances.into()),
-        });
-    }
-    let mut instances = Vec::new();
-    for row in &rows.instances {
-        instances.push(NodeInstance {
-            id: row.id.to_string(),
-            node_id: row.node_id.to_string(),
-            state: Some(row.state.clone()),
-            host_id: row.host_id.as_ref().map(ToString::to_string),
-            relationships: null_as_default(&row.relationships)?,
-            scaling_groups: null_as_default(&row.scaling_groups)?,
-            system_properties: row.system_properties.clone(),
-        });
-    }
-    Ok(Topology::new(nodes, instances))
+/// Returns the instances that these lists of a modification add or remove.
+pub(crate) fn marked_instances(modification: &Value, lists: &[&str]) -> BTreeSet<String> {
+    let instances = lists.iter().filter_map(|list| modification[list].as_array()).flatten();
+    let marked = instances.filter(|instance| !instance["modification"].is_null());
+    let ids = marked.filter_map(|instance| instance["id"].as_str());
+    ids.map(str::to_owned).collect()
+}
+
+/// Plans the modification that a scale workflow requests. `stored` is the blueprint's plan.
+pub(crate) fn plan_scaling(
+    program: &Program,
+    rows: &DeploymentRows,
+    stored: &Value,
+) -> Result<NewModification, UpdateError> {
+    let topology = stored_topology(rows).map_err(internal_error)?;
+    let groups: ScalingGroups = null_as_default(&rows.deployment.scaling_groups).map_err(internal_error)?;
+    let scaling = program.scaling(&topology, &groups)?;
+    modification(rows, stored, to_nodes_param(&scaling), json!({}))
 }
 
 /// Converts a scaling request to the `nodes` format that API clients use.

@@ -46,12 +46,15 @@ pub struct DeploymentUpdate {
     pub schedules_to_delete: Value,
     pub labels_to_create: Value,
     /// What the update does to instances, also to those of components. Only the response that starts or previews it
-    /// has this field and the next.
+    /// has this field and the next two.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub affected_instances: Vec<AffectedInstances>,
     /// The instances that are reinstalled or removed only under the condition that `reason` names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub possibly_affected_instances: Vec<AffectedInstances>,
+    /// What the request skips. A later update does it, unless that skips it too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending_instances: Vec<AffectedInstances>,
     /// Always null, like the remaining fields.
     pub deployment_update_nodes: Value,
     pub deployment_update_deployment: Value,
@@ -66,7 +69,17 @@ string_enum! {
     InstanceAction { Remove = "remove", Reinstall = "reinstall", Update = "update", Add = "add", }
 }
 
-/// Instances of one node that an update treats alike.
+/// What a workflow would do to instances, also to those of components and child deployments.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct WorkflowPreview {
+    /// False for a custom workflow, whose code decides what it does. Both lists are then empty.
+    pub is_known: bool,
+    pub affected_instances: Vec<AffectedInstances>,
+    /// The instances that are reinstalled or removed only under the condition that `reason` names.
+    pub possibly_affected_instances: Vec<AffectedInstances>,
+}
+
+/// Instances of one node that a workflow treats alike.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AffectedInstances {
     pub action: InstanceAction,

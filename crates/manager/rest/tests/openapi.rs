@@ -79,7 +79,13 @@ fn every_writing_route_declares_its_audit_fields() {
         "_properties",
         "connection_parameters",
     ];
-    const EXEMPT: [&str; 4] = ["/searches/", "/metrics/", "/evaluate/", "/cluster/drill-probes/"];
+    const EXEMPT: [&str; 5] = [
+        "/execution-previews",
+        "/searches/",
+        "/metrics/",
+        "/evaluate/",
+        "/cluster/drill-probes/",
+    ];
     let mut faults = Vec::new();
     for route in conclave_rest::routes().iter().filter(|route| !route.method.is_safe()) {
         let mut report = |fault: String| faults.push(format!("{} {}: {fault}", route.method, route.path));

@@ -35,6 +35,7 @@ const MAX_COMPONENTS: usize = 10_000;
 pub(crate) struct TreePreview {
     pub(crate) affected: Vec<AffectedInstances>,
     pub(crate) possibly_affected: Vec<AffectedInstances>,
+    pub(crate) pending: Vec<AffectedInstances>,
 }
 
 /// A deployment in the tree, as it will be after the update.
@@ -154,6 +155,10 @@ impl TreeWalk<'_> {
             for group in preview.affected {
                 self.record(deployment, &parent.info.id, group, parent.condition.as_deref())
                     .await?;
+            }
+            for mut group in preview.pending.into_iter().filter(|_| parent.condition.is_none()) {
+                group.deployment_id = deployment.map(|id| id.to_owned().into());
+                self.found.pending.push(group);
             }
             for group in preview.possibly_affected {
                 let condition = parent.condition.clone().unwrap_or_else(|| group.reason.clone());

@@ -38,6 +38,7 @@ impl Session {
         Ok(DeploymentUpdate {
             affected_instances: preview.affected,
             possibly_affected_instances: preview.possibly_affected,
+            pending_instances: preview.pending,
             ..self.update_get(id.into()).await?
         })
     }
@@ -128,6 +129,7 @@ impl Session {
         if let Some(name) = reset.find(|name| declared_inputs.get(name).or(current.inputs.get(name)).is_none()) {
             return Err(Error::bad_request(format!("reset_inputs: there is no input {name}")));
         }
+        self.authorize_policy_changes(&current, plan.plan()).await?;
         input_references::check(self, &request.reader, &plan.references).await?;
         let metadata: PlanMetadata = stored::read(plan.plan());
         let labels = Labels::default()

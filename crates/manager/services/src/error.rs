@@ -338,6 +338,7 @@ impl From<UpdateError> for Error {
         let message = error.to_string();
         match error {
             UpdateError::Unsupported(_) => Self::new(ErrorCode::UnsupportedChange, message),
+            UpdateError::Rejected(_) => Self::bad_request(message),
             UpdateError::Validation(fault) => fault.into(),
             UpdateError::Internal(_) => Self::internal(message),
             UpdateError::Store(error) => error.into(),

@@ -51,8 +51,7 @@ impl Session {
             }
         }
         if non_empty(request.scheduled_time.as_deref()).is_some() {
-            self.authorize_later_workflows(deployment.id(), "set scheduled_time")
-                .await?;
+            self.authorize_scheduled_execution(deployment.id()).await?;
         }
         let parameter_values: Value = request.parameters.values().cloned().collect();
         self.record_sent_secrets(deployment.id(), &parameter_values).await?;
@@ -235,9 +234,10 @@ impl Session {
 
 fn scheduled_time(text: &str) -> Result<Timestamp> {
     let parsed = jiff::fmt::strtime::parse("%Y%m%d%H%M%z", text).and_then(|time| time.to_timestamp());
-    parsed.map_err(|error| {
+    let parsed = parsed.or_else(|_| parse_schedule_time(text, clock::now()));
+    parsed.map_err(|_| {
         Error::bad_request(format!(
-            "scheduled_time: {text:?} is not a time of the form YYYYMMDDHHMM+HHMM: {error}"
+            "scheduled_time: {text:?} is not a time such as 202701041530+0100, 2027-01-04 14:30 (in UTC) or +2 hours"
         ))
     })
 }

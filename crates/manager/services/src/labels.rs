@@ -223,9 +223,9 @@ pub(crate) fn parse_value(key: &str, value: &Value) -> Result<String> {
     // NFKC normalization makes equivalent Unicode strings compare equal.
     let text: String = text.nfkc().collect();
     let is_forbidden = |c: char| c.is_control() || c == '"';
-    if text.is_empty() || text.chars().count() > MAX_LENGTH || text.contains(is_forbidden) {
+    if text.chars().count() > MAX_LENGTH || text.contains(is_forbidden) {
         return Err(Error::bad_request(format!(
-            "the value {text:?} of label {key} is empty, too long or contains illegal characters: use 1 to \
+            "the value {text:?} of label {key} is too long or contains illegal characters: use at most \
              {MAX_LENGTH} characters, without quotation marks or control characters"
         )));
     }

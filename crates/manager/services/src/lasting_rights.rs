@@ -2,7 +2,7 @@
 //! (docs/security/permissions.md#execution-tokens).
 
 use conclave_model::stored::{self, Entries, NodeGroup};
-use conclave_model::{Deployment, DeploymentId, Label, PolicyAction};
+use conclave_model::{Deployment, DeploymentId, Execution, Label, PolicyAction};
 use conclave_store::{COMPONENT_LABEL, NewDeployment};
 use serde_json::Value;
 
@@ -34,6 +34,27 @@ impl Session {
         Err(Error::forbidden(format!(
             "execution `{execution}` is not permitted to {action}: it requires the user's password or API token"
         )))
+    }
+
+    /// Rejects a later workflow on this deployment, unless it is the calling execution's own. Such a workflow has only
+    /// the rights of an execution, and does not start after its user has lost access.
+    pub(crate) async fn authorize_scheduled_execution(&self, id: &DeploymentId) -> Result<()> {
+        if let Some((execution, _)) = &self.principal.execution {
+            let caller: Execution = self.get(*execution).await?;
+            if caller.deployment_id.as_ref() == Some(id) {
+                return Ok(());
+            }
+        }
+        self.authorize_later_workflows(id, "set scheduled_time for another deployment")
+            .await
+    }
+
+    /// Rejects an update to this plan if it changes the policies, unless the caller may arrange later workflows.
+    pub(crate) async fn authorize_policy_changes(&self, current: &Deployment, plan: &Value) -> Result<()> {
+        if plan["groups"] == current.groups || !has_policies(&plan["groups"]) {
+            return Ok(());
+        }
+        self.authorize_later_workflows(&current.id, "change policies").await
     }
 
     /// Completes a deployment that an execution has just stored in this transaction. The deployment inherits the

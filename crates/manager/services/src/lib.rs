@@ -72,6 +72,7 @@ mod tenants;
 mod url_imports;
 mod users;
 mod webhooks;
+mod workflow_preview;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -65,6 +65,22 @@ impl Store {
         Ok(row.and_then(|row| row.get(0)))
     }
 
+    /// Returns the instance lists of a deployment's unfinished modification, if it has one.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn unfinished_modification_get(
+        &self,
+        tenant: &TenantName,
+        deployment: &DeploymentId,
+    ) -> Result<Option<Value>, StoreError> {
+        let sql = "SELECT m.node_instances - 'before_modification' FROM deployment_modifications m
+            JOIN deployments d ON d.row_id = m.deployment_row_id
+            WHERE d.tenant_name = $1 AND d.id = $2 AND m.status = 'started'";
+        let row = self.client().await?.read_opt(sql, &[&tenant, &deployment]).await?;
+        Ok(row.map(|row| row.get(0)))
+    }
+
     /// Rolls back an unfinished modification that is not this execution's own, if there is one.
     ///
     /// # Errors

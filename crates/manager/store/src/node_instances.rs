@@ -7,6 +7,7 @@ use conclave_model::{DeploymentId, NodeInstanceId, TenantName};
 use conclave_types::InstallToken;
 use serde_json::Value;
 
+use crate::updates::pending_changes;
 use crate::{ObjectAuthority, Store, StoreError, request_retry};
 
 /// Changes to a node instance. Fields that are `None` are left unchanged.
@@ -128,12 +129,17 @@ impl Store {
             self.conceal_install_tokens(tenant, properties).await?;
         }
         let client = self.writer(by).await?;
-        let sql = "UPDATE node_instances SET version = greatest(version, $3) + 1, state = coalesce($4, state),
+        let sql = concat!(
+            "UPDATE node_instances SET version = greatest(version, $3) + 1, state = coalesce($4, state),
                 runtime_properties = coalesce($5, runtime_properties),
-                system_properties = coalesce($6, system_properties)
+                system_properties = CASE WHEN $4 = 'deleted' AND jsonb_typeof(system_properties) = 'object'
+                    THEN coalesce($6, system_properties - ",
+            pending_changes!(),
+            ") ELSE coalesce($6, system_properties) END
             WHERE tenant_name = $1 AND id = $2 AND (version <= $3 OR $7 OR version - $8 <= $3
                 AND (state = $4 AND runtime_properties = $5 AND system_properties = $6) IS NOT FALSE)
-            RETURNING version";
+            RETURNING version"
+        );
         let row = client
             .write_opt(
                 sql,

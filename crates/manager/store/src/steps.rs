@@ -20,6 +20,7 @@ use crate::events::{EVENT_COLUMNS, EVENT_ROWS, EventColumns, SKIP_DUPLICATES};
 use crate::execution_groups::lock_execution_group;
 use crate::execution_ownership::end_execution;
 use crate::graphs::{insert_graph, insert_operations, store_check_result};
+use crate::updates::PENDING_CHANGES;
 use crate::worker_leases::{LeaseColumns, granted_leases};
 use crate::{
     ClaimedExecution, Masked, NewLease, Progress, Store, StoreError, StoredOperation, TaskLease, request_transaction,
@@ -141,7 +142,9 @@ fn step_statement(on_duplicate_event: &str) -> String {
         instances AS (
             UPDATE node_instances i SET state = r.state, version = version + 1, system_properties = CASE r.state
                 WHEN 'started' THEN i.system_properties - '{{status,previous_status,configuration_drift,
-                    source_relationships_configuration_drift,target_relationships_configuration_drift}}'::text[]
+                    source_relationships_configuration_drift,target_relationships_configuration_drift,
+                    pending_install}}'::text[]
+                WHEN 'deleted' THEN i.system_properties - {PENDING_CHANGES}
                 ELSE i.system_properties END
             FROM unnest($24::text[], $25::text[]) AS r (id, state)
             WHERE i.tenant_name || '' = (SELECT tenant_name FROM owned) AND i.id = r.id),

@@ -15,6 +15,15 @@ use crate::executions::{NewExecution, insert_execution};
 use crate::modifications::reconcile_instance_counts;
 use crate::{NewInstance, NewNode, PROTECTION_LABEL, Store, StoreError, WritableResource};
 
+/// SQL for the system properties in which an instance keeps the changes that an update has skipped.
+macro_rules! pending_changes {
+    () => {
+        "'{pending_install,pending_reinstall,pending_relationships}'::text[]"
+    };
+}
+pub(crate) use pending_changes;
+pub(crate) const PENDING_CHANGES: &str = pending_changes!();
+
 /// A planned deployment update, for a preview or an execution.
 #[derive(Debug, Clone)]
 pub struct NewUpdate {
@@ -91,6 +100,9 @@ pub struct UpdateEnd {
     pub nodes: Vec<(String, Value)>,
     /// The final relationships of instances.
     pub instances: Vec<(String, Value)>,
+    /// The skipped changes, as system properties by instance. They replace those of all earlier updates, unless this is
+    /// null.
+    pub pending: Value,
 }
 
 impl UpdateEnd {
@@ -102,6 +114,7 @@ impl UpdateEnd {
             "removed_instances": self.removed_instances,
             "nodes": kept(&self.nodes),
             "instances": kept(&self.instances),
+            "pending": self.pending,
         })
     }
 }
@@ -409,7 +422,16 @@ async fn finish(transaction: &Transaction<'_>, deployment: i64, after: &Value) -
     let nodes = "DELETE FROM nodes WHERE deployment_row_id = $1 AND $2::jsonb -> 'removed_nodes' ? id";
     let kept = "UPDATE nodes n SET relationships = r.value FROM jsonb_each($2::jsonb -> 'nodes') r
         WHERE n.deployment_row_id = $1 AND n.id = r.key";
-    for sql in [instances, nodes, kept] {
+    let pending = concat!(
+        "UPDATE node_instances SET version = version + 1, system_properties = system_properties - ",
+        pending_changes!(),
+        " || coalesce($2::jsonb -> 'pending' -> id, '{}')
+        WHERE deployment_row_id = $1 AND jsonb_typeof($2::jsonb -> 'pending') = 'object'
+            AND ($2::jsonb -> 'pending' ? id OR system_properties ?| ",
+        pending_changes!(),
+        ")"
+    );
+    for sql in [instances, nodes, kept, pending] {
         execute(transaction, sql, &[&deployment, after]).await?;
     }
     set_instance_relationships(transaction, deployment, &after["instances"]).await?;

@@ -23,7 +23,8 @@ mod stored;
 mod topology;
 
 pub use builtin::{
-    Effect, Link, NextAction, Phase, PlanError, Program, Scaling, UPDATE_OPERATIONS, UpdateDiff, WorkflowCall,
+    Action, Change, Effect, Effects, Forecast, Link, NextAction, PendingChanges, Phase, PlanError, Program, Scaling,
+    UpdateDiff, WorkflowCall,
 };
 pub use composition::Composition;
 pub use engine::{

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::builtin::Link;
 use crate::composition::Composition;
-use crate::graph::{OperationTask, Placement, RelationshipSide};
+use crate::graph::{CheckResultLocation, OperationTask, Placement, RelationshipSide};
 use crate::rows::{InstanceCounts, Node, NodeInstance, NodeRelationship, Operation, Operations};
 
 const COMPUTE: &str = "cloudify.nodes.Compute";
@@ -92,7 +92,7 @@ impl Topology {
         self.positions.contains_key(instance)
     }
 
-    pub(crate) fn node_of(&self, instance: &str) -> &str {
+    pub fn node_of(&self, instance: &str) -> &str {
         self.instance(instance).map_or("", |instance| instance.node_id.as_str())
     }
 
@@ -112,6 +112,37 @@ impl Topology {
     pub(crate) fn set_state(&mut self, instance: &str, state: &str) {
         if let Some(at) = self.positions.get(instance) {
             self.instances[*at].state = Some(state.to_owned());
+        }
+    }
+
+    /// Returns whether an install has created at least a part of the instance.
+    pub(crate) fn is_installed(&self, instance: &str) -> bool {
+        !["uninitialized", "deleted"].contains(&self.state_of(instance))
+    }
+
+    /// Stores the result of a check, as the database does.
+    pub(crate) fn set_check_result(&mut self, location: &CheckResultLocation, result: Value) {
+        let Some(at) = self.positions.get(&location.instance) else {
+            return;
+        };
+        let mut target = &mut self.instances[*at].system_properties;
+        for key in &location.path {
+            if !target.is_object() {
+                *target = Value::Null;
+            }
+            target = &mut target[key];
+        }
+        *target = result;
+    }
+
+    /// Forgets the results of an instance's checks if it has just been started, as the database does.
+    pub(crate) fn clear_checks_if_started(&mut self, instance: &str) {
+        if let Some(at) = self
+            .positions
+            .get(instance)
+            .filter(|_| self.state_of(instance) == "started")
+        {
+            self.instances[*at].system_properties = Value::Null;
         }
     }
 

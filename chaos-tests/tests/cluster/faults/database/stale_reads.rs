@@ -52,7 +52,7 @@ pub(super) async fn check_isolated_primary_shows_no_rows(test: &TestCluster, hos
 fn every_route_confirms_the_primary_unless_it_reports_health() {
     for route in conclave_rest::routes() {
         let is_health = ["/status", "/cluster-status"].contains(&route.path);
-        let is_query = ["/searches/", "/evaluate/", "/metrics/"]
+        let is_query = ["/searches/", "/evaluate/", "/metrics/", "/execution-previews"]
             .iter()
             .any(|prefix| route.path.starts_with(prefix));
         let expected = if route.access == Access::Open || is_health {

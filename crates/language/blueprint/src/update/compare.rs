@@ -1,5 +1,6 @@
 //! Computes the differences between two plans.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap as HashMap;
@@ -41,9 +42,18 @@ pub(super) fn steps(deployed: &Deployed<'_>, plan: &Plan) -> Vec<Step> {
         ));
     }
     for (action, name) in compare_maps(&plan.groups, deployed.groups, is_same_group) {
-        steps.push(Step::new(action, EntityType::Group, entity_path(&["groups", &name])).unsupported());
+        let step = Step::new(action, EntityType::Group, entity_path(&["groups", &name]));
+        // Each instance records the scaling groups that it belongs to.
+        let [new, old] = [&plan.scaling_groups, deployed.scaling_groups].map(|groups| groups.get(&name).map(members));
+        steps.push(if new == old { step } else { step.unsupported() });
     }
     steps
+}
+
+/// Returns the members of a group, in a form that ignores their order.
+fn members(group: &Value) -> BTreeSet<&str> {
+    let members = group.get("members").and_then(Value::as_list).unwrap_or_default();
+    members.iter().filter_map(Value::as_str).collect()
 }
 
 fn compare_maps(new: &Map, old: &Map, is_same: impl Fn(&Value, &Value) -> bool) -> Vec<(Action, Text)> {
@@ -70,20 +80,10 @@ fn compare_properties(new: &Map, old: &Map) -> Vec<(Action, Text)> {
 }
 
 fn is_same_group(new: &Value, old: &Value) -> bool {
-    let (Some(new), Some(old)) = (new.as_map(), old.as_map()) else {
-        return new == old;
-    };
-    let members = |group: &Map| {
-        let members = group.get("members").and_then(Value::as_list).unwrap_or_default();
-        let mut names: Vec<&str> = members.iter().filter_map(Value::as_str).collect();
-        names.sort_unstable();
-        names.dedup();
-        names.into_iter().map(Text::from).collect::<Vec<_>>()
-    };
-    let rest = |group: &Map| {
-        let mut rest = group.clone();
+    let rest = |group: &Value| {
+        let mut rest = group.as_map().cloned()?;
         rest.remove("members");
-        rest
+        Some(rest)
     };
     members(new) == members(old) && rest(new) == rest(old)
 }

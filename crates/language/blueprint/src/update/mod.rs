@@ -27,6 +27,7 @@ pub struct Deployed<'d> {
     pub outputs: &'d Map,
     pub workflows: &'d Map,
     pub groups: &'d Map,
+    pub scaling_groups: &'d Map,
 }
 
 impl<'d> From<&'d Plan> for Deployed<'d> {
@@ -37,6 +38,7 @@ impl<'d> From<&'d Plan> for Deployed<'d> {
             outputs: &plan.outputs,
             workflows: &plan.workflows,
             groups: &plan.groups,
+            scaling_groups: &plan.scaling_groups,
         }
     }
 }
@@ -46,7 +48,8 @@ impl<'d> From<&'d Plan> for Deployed<'d> {
 pub struct Update {
     /// The supported steps, in execution order.
     pub steps: Vec<Step>,
-    /// Changes that an update cannot make: a node's type or container, relationship properties, and groups.
+    /// Changes that an update cannot make: a node's type or container, relationship properties, and the
+    /// members of scaling groups.
     pub unsupported: Vec<Step>,
 }
 
@@ -265,6 +268,18 @@ mod tests {
     fn group_member_order_is_ignored() {
         let old = json!({"groups": {"g": {"members": ["a", "b"]}, "h": {"members": ["a"]}}});
         let new = json!({"groups": {"g": {"members": ["b", "a"]}, "h": {"members": ["b"]}}});
-        assert_eq!(steps(old, new), (vec![], vec!["modify groups:h".to_owned()]));
+        assert_eq!(steps(old, new), (vec!["modify groups:h".to_owned()], vec![]));
+    }
+
+    #[test]
+    fn a_scaling_group_can_change_its_policies_but_not_its_members() {
+        let plan = |members: &[&str], threshold: u32| {
+            let group = json!({"members": members, "policies": {"load": {"properties": {"threshold": threshold}}}});
+            json!({"groups": {"g": group}, "scaling_groups": {"g": {"members": members}}})
+        };
+        let modified = vec!["modify groups:g".to_owned()];
+        assert_eq!(steps(plan(&["a"], 1), plan(&["a"], 2)), (modified.clone(), vec![]));
+        assert_eq!(steps(plan(&["a"], 1), plan(&["a", "b"], 1)), (vec![], modified));
+        assert_eq!(steps(json!({}), plan(&["a"], 1)).1, ["add groups:g"]);
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
-use conclave_model::Execution;
 use http::Method;
 use maud::{Markup, html};
 use serde_json::json;
@@ -38,8 +37,6 @@ pub(super) fn confirm_button(
 ) -> Markup {
     let confirmation = Confirmation {
         caption,
-        action: caption,
-        url: None,
         target,
         name,
         warning,
@@ -51,11 +48,8 @@ pub(super) fn confirm_button(
 /// A destructive action. Its dialog says what is lost, and makes the user type `name`.
 pub(super) struct Confirmation<'a> {
     caption: &'a str,
-    /// The values of the fields `action` and `of`.
-    action: &'a str,
+    /// The value of the field `of`.
     target: &'a str,
-    /// The page that receives the form, if that is not the current one.
-    url: Option<String>,
     name: &'a str,
     warning: &'a str,
     request: ApiRequest,
@@ -73,7 +67,7 @@ impl Confirmation<'_> {
     /// The dialog must not be inside a menu, which closes.
     pub(super) fn dialog(&self, visitor: &Visitor) -> Markup {
         let Self { caption, name, .. } = self;
-        html! { form.sure id=(self.id()) popover method="post" action=[&self.url] {
+        html! { form.sure id=(self.id()) popover method="post" {
             h2 { (caption) " " (name) "?" }
             p { (self.warning) }
             input type="hidden" name="of" value=(self.target);
@@ -82,7 +76,7 @@ impl Confirmation<'_> {
                 input required autofocus autocomplete="off" pattern=(name.escape_unicode());
             }
             div.row {
-                button.main.danger name="action" value=(self.action) { (caption) }
+                button.main.danger name="action" value=(caption) { (caption) }
                 button type="button" popovertarget=(self.id()) popovertargetaction="hide" { "Cancel" }
             }
             (render_commands(visitor, std::slice::from_ref(&self.request)))
@@ -116,9 +110,7 @@ pub(super) fn force_delete<'a>(visitor: &'a Visitor, warning: &'a str) -> Confir
     let caption = "Force delete";
     Confirmation {
         caption,
-        action: caption,
         target: "force",
-        url: None,
         name: &visitor.id,
         warning,
         request,
@@ -139,55 +131,6 @@ pub(super) async fn delete(visitor: Arc<Visitor>, kind: &str, fields: FormData) 
         .execute(delete_request(&visitor, kind, fields.get("of") == "force"))
         .await;
     redirect_or_error(&visitor, result.map(|()| visitor.page_url(&format!("/{kind}")))).await
-}
-
-/// Renders a button that resumes an execution from any page. One that deletes instances needs a confirmation.
-pub(super) fn resume_button(visitor: &Visitor, execution: &Execution, is_main: bool) -> Markup {
-    let id = execution.id.to_string();
-    let url = visitor.resource_url("executions", &id);
-    let caption = format!("Resume {}", execution.workflow_id);
-    let Some(deployment) = execution
-        .deployment_id
-        .as_ref()
-        .filter(|_| deletes_instances(execution))
-    else {
-        return html! { form method="post" action=(url) {
-            button.main[is_main] name="action" value="resume" { (caption) }
-        } };
-    };
-    let confirmation = Confirmation {
-        caption: &caption,
-        action: "resume",
-        target: &id,
-        url: Some(url),
-        name: deployment,
-        warning: "The workflow continues to delete instances of this deployment, with their data.",
-        request: (
-            Method::POST,
-            resource_path("executions", &id),
-            json!({"action": "resume"}),
-        ),
-    };
-    html! { (confirmation.button()) (confirmation.dialog(visitor)) }
-}
-
-fn deletes_instances(execution: &Execution) -> bool {
-    !execution.is_dry_run && super::loss::is_destructive(&execution.workflow_id, &execution.parameters)
-}
-
-/// Cancels or resumes an execution.
-pub(super) async fn execution_action(visitor: Arc<Visitor>, fields: FormData) -> Response {
-    let request = (
-        Method::POST,
-        resource_path("executions", &visitor.id),
-        json!({"action": fields.get("action")}),
-    );
-    let result = visitor.api.execute(request).await;
-    redirect_or_error(
-        &visitor,
-        result.map(|()| visitor.resource_url("executions", &visitor.id)),
-    )
-    .await
 }
 
 /// Downloads the archive of a blueprint, snapshot or log bundle.

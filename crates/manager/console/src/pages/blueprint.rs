@@ -1,6 +1,6 @@
 //! The blueprint page: topology, source, inputs, missing secrets and deployments.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use conclave_auth::Permission;
@@ -11,9 +11,10 @@ use maud::{Markup, html};
 use serde_json::Value;
 
 use super::actions::delete_button;
+use super::blueprint_files::{file_names, read_file};
 use super::deployments::render_links;
 use super::topology::render_topology;
-use crate::api::{ApiError, encode, parse_response, read_body};
+use crate::api::{ApiError, encode};
 use crate::components::status_line;
 use crate::formatting::{capitalize, pluralize, render_time};
 use crate::layout::{Page, Tab};
@@ -22,8 +23,6 @@ use crate::visitor::Visitor;
 
 /// Maximum number of nodes for which a topology is drawn.
 pub(super) const MAX_DRAWN_NODES: usize = 300;
-/// Maximum size of a file that is shown.
-const SOURCE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let deployments_query = [("blueprint_id", visitor.id.as_str()), ("_size", "100")];
@@ -72,7 +71,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 @if is_usable && permissions.allows(Permission::BlueprintDownload) {
                     a.button href={(url) "/archive"} download { "Download" }
                 }
-                @if permissions.allows(Permission::BlueprintDelete) {
+                @if permissions.allows(Permission::BlueprintDelete) && deployments.is_empty() {
                     (delete_button(&visitor, "blueprints", "The blueprint and its files will be permanently deleted."))
                 }
             }
@@ -127,25 +126,12 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
 
 /// Renders one of the blueprint's files, and a list of the others.
 async fn render_source(visitor: &Visitor, blueprint: &Blueprint, file: &str) -> Result<Markup, ApiError> {
-    let dir = format!(
-        "/resources/blueprints/{}/{}/",
-        encode(&blueprint.owner.tenant_name),
-        encode(&blueprint.id)
-    );
-    let files: BTreeMap<String, String> = parse_response(visitor.api.download(&dir).await?).await?;
-    let response = visitor.api.download(&format!("{dir}{}", encode(file))).await?;
-    let size = response
-        .headers()
-        .get(http::header::CONTENT_LENGTH)
-        .and_then(|size| size.to_str().ok()?.parse::<u64>().ok());
-    let content = match size.is_some_and(|size| size <= SOURCE_BYTES_MAX) {
-        true => String::from_utf8(read_body(response.into_body()).await?.into()).ok(),
-        false => None,
-    };
+    let files = file_names(visitor, blueprint).await?;
+    let content = read_file(visitor, blueprint, file).await?;
     Ok(html! { div.split {
         section aria-labelledby="file" {
             h2.mono #file { (file) }
-            @match content {
+            @match content.text() {
                 Some(content) => ol.source tabindex="0" aria-label=(file) {
                     @for (number, line) in (1..).zip(content.lines()) { li data-n=(number) { span { (line) } } }
                 },
@@ -155,7 +141,7 @@ async fn render_source(visitor: &Visitor, blueprint: &Blueprint, file: &str) -> 
         aside.area aria-labelledby="files" {
             h2 #files { "Files" }
             ul.files {
-                @for name in files.keys().take(1000) {
+                @for name in files.iter().take(1000) {
                     li {
                         a href=(visitor.with_param("file", name)) aria-current=[(name == file).then_some("true")] {
                             (name)

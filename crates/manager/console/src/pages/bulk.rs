@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::response::Response;
 use conclave_model::stored::{self, Declarations};
 use conclave_model::{ExecutionGroup, HealthReport, Workflow};
+use futures::{StreamExt, stream};
 use http::{Method, StatusCode};
 use maud::html;
 use serde_json::json;
@@ -13,7 +14,7 @@ use serde_json::json;
 use super::actions::redirect_or_error;
 use super::commands::{is_derivation, render_form_commands};
 use super::deployments;
-use super::loss::is_destructive;
+use super::loss;
 use crate::api::{ApiError, ApiRequest, total};
 use crate::components::{confirmation_field, is_confirmed, loss_confirmation};
 use crate::form_data::FormData;
@@ -25,6 +26,7 @@ use crate::visitor::Visitor;
 /// Prefix of the field names that hold deployment IDs. The ID is in the name because a live update replaces field names
 /// but preserves field values.
 pub(super) const SELECTION_PREFIX: &str = "on.";
+const CONCURRENT_PREVIEWS: usize = 4;
 
 #[derive(serde::Deserialize)]
 struct Workflows {
@@ -60,6 +62,36 @@ fn selection(fields: &[(String, String)]) -> Vec<&str> {
         .iter()
         .filter_map(|(name, _)| name.strip_prefix(SELECTION_PREFIX))
         .collect()
+}
+
+/// Returns what the workflow may delete in all of these deployments together.
+async fn describe_loss(visitor: &Visitor, workflow: &str, deployments: &[&str]) -> Result<Option<String>, ApiError> {
+    if workflow.is_empty() {
+        return Ok(None);
+    }
+    let request = |id: &&str| json!({"deployment_id": id, "workflow_id": workflow});
+    let requests = Vec::from_iter(deployments.iter().map(request));
+    let previews = stream::iter(requests).map(|request| loss::preview(visitor, request));
+    let mut previews = previews.buffer_unordered(CONCURRENT_PREVIEWS);
+    let mut certain = 0;
+    let mut total = 0;
+    let mut affected_deployments = 0;
+    while let Some(preview) = previews.next().await {
+        let preview = match preview {
+            // The workflow does not start on this deployment.
+            Err(error) if error.status == StatusCode::BAD_REQUEST => continue,
+            preview => preview?,
+        };
+        let deleted = loss::count_deleted(&preview.affected_instances);
+        let at_risk = deleted + loss::count_deleted(&preview.possibly_affected_instances);
+        certain += deleted;
+        total += at_risk;
+        affected_deployments += usize::from(at_risk > 0);
+    }
+    let qualifier = if certain < total { "up to " } else { "" };
+    let instances = pluralize(total, "instance");
+    let deployments = pluralize(affected_deployments, "deployment");
+    Ok((total > 0).then(|| format!("{qualifier}{instances} of {deployments}, with their data")))
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
@@ -111,16 +143,9 @@ async fn render(visitor: &Visitor, selected: Vec<&str>, workflow: &str) -> Resul
         .reduce(|all, next| &all & &next)
         .unwrap_or_default();
     let instances: usize = found.iter().map(|health| health.deployment.instances.total).sum();
-    let absent: usize = found.iter().map(|health| health.deployment.instances.absent).sum();
     let count = found.len().to_string();
-    let loss = is_destructive(workflow, &json!({})).then(|| {
-        let existing = pluralize(instances - absent, "instance");
-        format!(
-            "{existing} of {}, with their data",
-            pluralize(found.len(), "deployment")
-        )
-    });
     let ids: Vec<&str> = found.iter().map(|health| health.deployment.id.as_str()).collect();
+    let loss = describe_loss(visitor, workflow, &ids).await?;
     let current_request = (!workflow.is_empty()).then(|| request(workflow, &ids));
     let main = html! {
         (visitor.breadcrumbs("deployments", None))

@@ -35,9 +35,10 @@ const CFY_COMMANDS: &[(&str, &str)] = &[
     ("POST /executions/* action=force-cancel", "executions cancel * --force"),
     ("POST /executions/* action=kill", "executions cancel * --kill"),
     ("POST /executions/*", "executions $action *"),
+    ("POST /execution-groups/*", "executions groups $action *"),
     (
         "PUT /deployments/*",
-        "deployments create * -b $blueprint_id -i=inputs -n=display_name",
+        "deployments create * -b $blueprint_id -i=inputs -n=display_name -s=site_name --labels=labels",
     ),
     ("GET /secrets/*", "secrets get *"),
     ("PUT /secrets/*", "secrets create * -s $value"),
@@ -48,7 +49,11 @@ const CFY_COMMANDS: &[(&str, &str)] = &[
     ("PUT /log-bundles/*", "log-bundles create *"),
     (
         "PUT /execution-schedules/*",
-        "deployments schedule create $deployment_id $workflow_id -n * -s $since -r $recurrence",
+        "deployments schedule create $deployment_id $workflow_id -n * -s $since -r $recurrence -p=parameters",
+    ),
+    (
+        "PUT /execution-schedules/*",
+        "deployments schedule create $deployment_id $workflow_id -n * -s $since -c $count -p=parameters",
     ),
     (
         "PATCH /execution-schedules/* enabled=true",
@@ -107,10 +112,23 @@ fn option_words(option: &str, key: &str, body: &Value) -> Vec<String> {
     match &body[key.trim_start_matches('!')] {
         Value::Bool(is_set) if *is_set != key.starts_with('!') => vec![option.to_owned()],
         Value::Null | Value::Bool(_) => Vec::new(),
+        Value::Array(labels) if key == "labels" && !labels.is_empty() => with_value(&label_list(labels).into()).into(),
         Value::Array(items) => items.iter().flat_map(with_value).collect(),
         value if *value == "" || value.as_object().is_some_and(Map::is_empty) => Vec::new(),
         value => with_value(value).into(),
     }
+}
+
+/// Returns labels in the form `key:value,key:value`, in which `cfy` expects them.
+fn label_list(labels: &[Value]) -> String {
+    let escaped = |part: &Value| {
+        part.as_str()
+            .unwrap_or_default()
+            .replace(',', "\\,")
+            .replace(':', "\\:")
+    };
+    let pair = |label: &Value| format!("{}:{}", escaped(&label["key"]), escaped(&label["value"]));
+    Vec::from_iter(labels.iter().map(pair)).join(",")
 }
 
 /// Quotes a string as a single shell word.

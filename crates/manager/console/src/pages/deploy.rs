@@ -10,15 +10,38 @@ use http::{Method, StatusCode};
 use maud::html;
 use serde_json::{Value, json};
 
+use super::actions::response_or_error;
 use super::commands::{is_derivation, render_form_commands};
-use super::inputs::{Form, parse_structured};
+use super::deployment::PARENT_LABEL;
+use super::inputs::Form;
+use super::placement::{label, labels_field, parse_labels, site_field};
 use crate::api::{ApiError, ApiRequest, atomically, resource_path};
 use crate::components::alert;
 use crate::form_data::FormData;
 use crate::formatting::{capitalize, pluralize};
 use crate::layout::{Page, Tab};
-use crate::live::{error_response, page_response};
+use crate::live::page_response;
+use crate::value_text::Syntax;
 use crate::visitor::Visitor;
+
+/// The deployments and sites that the form offers.
+struct Choices {
+    parents: Vec<String>,
+    sites: Vec<String>,
+}
+
+impl Choices {
+    async fn load(visitor: &Visitor) -> Result<Self, ApiError> {
+        let (parents, sites) = tokio::join!(
+            visitor.api.names("/deployments", "id"),
+            visitor.api.names("/sites", "name")
+        );
+        Ok(Self {
+            parents: parents?,
+            sites: sites?,
+        })
+    }
+}
 
 async fn input_form(visitor: &Visitor) -> Result<Form, ApiError> {
     let plan = visitor
@@ -37,10 +60,17 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let request = form
         .default_values()
         .map(|inputs| create_request(&visitor, &visitor.id, inputs, &fields));
-    Ok(render(&visitor, &form, &fields, request, None))
+    render(&visitor, &form, &fields, request.transpose()?, None).await
 }
 
-fn render(visitor: &Visitor, form: &Form, fields: &FormData, request: Option<ApiRequest>, error: Option<&str>) -> Page {
+async fn render(
+    visitor: &Visitor,
+    form: &Form,
+    fields: &FormData,
+    request: Option<ApiRequest>,
+    error: Option<&str>,
+) -> Result<Page, ApiError> {
+    let choices = Choices::load(visitor).await?;
     let is_yaml = visitor.param("show") == "yaml";
     let main = html! {
         (visitor.breadcrumbs("blueprints", Some(&visitor.id)))
@@ -62,7 +92,14 @@ fn render(visitor: &Visitor, form: &Form, fields: &FormData, request: Option<Api
                     label for="name" { "Display name " span.dim { "(optional)" } }
                     input #name name="display_name" value=(fields.get("display_name")) autocomplete="off";
                 }
+                div.field {
+                    label for="parent" { "Parent deployment " span.dim { "(optional)" } }
+                    input #parent name="parent" value=(fields.get("parent")) list="parents" autocomplete="off";
+                    datalist #parents { @for id in &choices.parents { option value=(id) {} } }
+                }
+                (site_field(&choices.sites, fields.get("site")))
             }
+            (labels_field(fields.get("labels")))
             div.title {
                 h2 { "Inputs" }
                 a.dim href=(visitor.with_param("show", if is_yaml { "" } else { "yaml" })) {
@@ -80,71 +117,73 @@ fn render(visitor: &Visitor, form: &Form, fields: &FormData, request: Option<Api
             (render_form_commands(visitor, request.as_slice()))
         }
     };
-    Page::new("Create deployment", Tab::Blueprints, main)
+    Ok(Page::new("Create deployment", Tab::Blueprints, main))
 }
 
 /// Creates the deployment, and redirects to its install execution or to its page.
 pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
-    let mut form = match input_form(&visitor).await {
-        Ok(form) => form,
-        Err(error) => return error_response(&visitor, &error).await,
-    };
+    response_or_error(&visitor, create_or_redisplay(&visitor, &fields).await).await
+}
+
+async fn create_or_redisplay(visitor: &Visitor, fields: &FormData) -> Result<Response, ApiError> {
+    let mut form = input_form(visitor).await?;
     let id = fields.get("id").trim();
     let yaml = fields.get_optional("yaml");
+    let invalid = |message| Some(ApiError::new(StatusCode::BAD_REQUEST, message));
     let inputs = match yaml {
-        Some(yaml) => parse_structured(yaml).map_err(|message| Some(ApiError::new(StatusCode::BAD_REQUEST, message))),
-        None => form.parse(&fields).ok_or(None),
+        Some(yaml) => Syntax::Structured.parse(yaml).map_err(invalid),
+        None => form.parse(fields).ok_or(None),
     };
-    let request = inputs
-        .as_ref()
-        .ok()
-        .map(|inputs| create_request(&visitor, id, inputs.clone(), &fields));
-    if is_derivation(&fields) {
-        return page_response(
-            &visitor,
-            StatusCode::OK,
-            render(&visitor, &form, &fields, request, None),
-        )
-        .await;
+    let request = inputs.and_then(|inputs| create_request(visitor, id, inputs, fields).map_err(Some));
+    let shown_request = request.as_ref().ok().cloned();
+    if is_derivation(fields) {
+        let page = render(visitor, &form, fields, shown_request, None).await?;
+        return Ok(page_response(visitor, StatusCode::OK, page).await);
     }
-    let error = match inputs {
+    let error = match request {
         Err(error) => error,
-        Ok(inputs) => match atomically(deploy(&visitor, id, inputs, &fields)).await {
-            Ok(url) => return Redirect::to(&url).into_response(),
+        Ok(request) => match atomically(deploy(visitor, id, request, fields)).await {
+            Ok(url) => return Ok(Redirect::to(&url).into_response()),
             Err(error) => Some(error),
         },
     };
     let (status, message) = match error {
         Some(error) if yaml.is_some() => (error.status, Some(error.to_string())),
-        error => form.prepare_redisplay(&visitor, error).await,
+        error => form.prepare_redisplay(visitor, error).await,
     };
-    page_response(
-        &visitor,
-        status,
-        render(&visitor, &form, &fields, request, message.as_deref()),
-    )
-    .await
+    let page = render(visitor, &form, fields, shown_request, message.as_deref()).await?;
+    Ok(page_response(visitor, status, page).await)
 }
 
 /// Creates the deployment and installs it if the user chose that. Returns the URL of the next page.
-async fn deploy(visitor: &Visitor, id: &str, inputs: Value, fields: &FormData) -> Result<String, ApiError> {
-    create(visitor, id, inputs, fields).await?;
+async fn deploy(visitor: &Visitor, id: &str, request: ApiRequest, fields: &FormData) -> Result<String, ApiError> {
+    create(visitor, id, request, fields).await?;
     if fields.get("then") == "install" {
         return install(visitor, id, fields).await;
     }
     Ok(visitor.resource_url("deployments", id))
 }
 
-fn create_request(visitor: &Visitor, id: &str, inputs: Value, fields: &FormData) -> ApiRequest {
-    let body = json!({"blueprint_id": visitor.id, "inputs": inputs, "display_name": fields.get("display_name").trim()});
-    (Method::PUT, resource_path("deployments", id), body)
+fn create_request(visitor: &Visitor, id: &str, inputs: Value, fields: &FormData) -> Result<ApiRequest, ApiError> {
+    let mut labels = parse_labels(fields.get("labels"))?;
+    let parent = fields.get("parent").trim();
+    labels.extend((!parent.is_empty()).then(|| label(PARENT_LABEL, parent)));
+    let mut body =
+        json!({"blueprint_id": visitor.id, "inputs": inputs, "display_name": fields.get("display_name").trim()});
+    if !labels.is_empty() {
+        body["labels"] = json!(labels);
+    }
+    if !fields.get("site").is_empty() {
+        body["site_name"] = fields.get("site").into();
+    }
+    Ok((Method::PUT, resource_path("deployments", id), body))
 }
 
 /// Creates the deployment. If a retried submission conflicts with the deployment that its first attempt created, it
 /// succeeds.
-async fn create(visitor: &Visitor, id: &str, inputs: Value, fields: &FormData) -> Result<(), ApiError> {
+async fn create(visitor: &Visitor, id: &str, request: ApiRequest, fields: &FormData) -> Result<(), ApiError> {
     let path = resource_path("deployments", id);
-    match visitor.api.execute(create_request(visitor, id, inputs, fields)).await {
+    match visitor.api.execute(request).await {
         Err(error) if fields.is_checked("again") && error.status == StatusCode::CONFLICT => {
             let existing: Deployment = visitor.api.get(&path, &[]).await?;
             let is_new = clock::now().duration_since(existing.created_at.0).as_secs() < 30;

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use conclave_auth::Permission;
 use conclave_model::{
     Deployment, DeploymentCapabilities, DeploymentHealth, DeploymentOutputs, ExecutionStatus, HealthReport,
-    HealthStatus,
+    HealthStatus, Workflow,
 };
 use conclave_runtime::clock;
 use http::StatusCode;
 use maud::{Markup, html};
 
-use super::actions::{delete_button, force_delete, resume_button};
+use super::actions::{delete_button, force_delete};
 use super::deployments::{render_labels, render_links};
+use super::resume::resume_button;
 use super::{executions, instances, log, policies};
 use crate::api::{ApiError, encode, resource_path};
 use crate::components::{render_pairs, status_line};
@@ -35,7 +36,7 @@ const RELATED_PAGES: [(&str, &str, Permission); 2] = [
     ("/deployment-updates", "Updates", Permission::DeploymentUpdateList),
     ("/execution-schedules", "Schedules", Permission::ExecutionScheduleList),
 ];
-const PARENT_LABEL: &str = "csys-obj-parent";
+pub(super) const PARENT_LABEL: &str = "csys-obj-parent";
 pub(super) const PROTECTION_LABEL: &str = "csys-deletion-protection";
 
 pub(super) fn is_protected(deployment: &Deployment) -> bool {
@@ -166,11 +167,18 @@ fn render_actions(
     live: Option<String>,
 ) -> Markup {
     let url = visitor.resource_url("deployments", &visitor.id);
-    let mut workflows: Vec<&str> = deployment
-        .workflows
-        .iter()
-        .map(|workflow| workflow.name.as_str())
-        .collect();
+    let instances = &health.deployment.instances;
+    let is_installed = instances.total == 0 || instances.absent < instances.total;
+    let is_accepted = |workflow: &&Workflow| match workflow.name.as_str() {
+        "heal" | "scale" if !is_installed => false,
+        "uninstall" | "reinstall" if is_protected(deployment) => false,
+        _ => workflow.is_available,
+    };
+    let offered = deployment.workflows.iter().filter(is_accepted);
+    let mut workflows = Vec::from_iter(offered.map(|workflow| workflow.name.as_str()));
+    // The Run form can queue a workflow, but every other request needs an idle deployment.
+    let execution = health.deployment.execution.as_ref();
+    let is_idle = execution.is_none_or(|execution| execution.ended_at.is_some());
     workflows.sort_unstable();
     let warning = format!(
         "The deployment, its executions, their logs and its working directory will be permanently deleted.{}",
@@ -196,9 +204,11 @@ fn render_actions(
                 div.menu.end { @for name in workflows { a href={(url) "/run?workflow=" (encode(name))} { (name) } } }
             }
         }
-        @if permissions.allows(Permission::DeploymentUpdateCreate) { a.button href={(url) "/update"} { "Update" } }
+        @if is_idle && permissions.allows(Permission::DeploymentUpdateCreate) {
+            a.button href={(url) "/update"} { "Update" }
+        }
         @if permissions.allows(Permission::DeploymentUpdate) { a.button href={(url) "/edit"} { "Edit" } }
-        @if permissions.allows(Permission::DeploymentDelete) && !is_protected(deployment) {
+        @if is_idle && permissions.allows(Permission::DeploymentDelete) && !is_protected(deployment) {
             @if live.is_none() { (delete_button(visitor, "deployments", &warning)) } @else {
                 @let forced = force_delete(visitor, &warning);
                 details.drop name="menu" {

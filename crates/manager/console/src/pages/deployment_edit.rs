@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
-use conclave_model::{Deployment, JsonObject, UpdateDeployment};
-use http::{Method, StatusCode};
+use conclave_model::{Deployment, UpdateDeployment};
+use http::Method;
 use maud::html;
 use serde_json::json;
 
 use super::actions::response_or_error;
 use super::deployment::{PROTECTION_LABEL, is_protected};
+use super::placement::{labels_field, parse_labels, site_field};
 use crate::api::{ApiError, atomically, resource_path};
 use crate::components::{alert, checkbox};
 use crate::form_data::FormData;
@@ -54,18 +55,8 @@ async fn render(visitor: &Visitor, fields: &FormData, error: Option<String>) -> 
                 input name="display_name" value=(value("display_name", &deployment.display_name)) required
                     autocomplete="off";
             }
-            label.field {
-                "Labels"
-                textarea.mono name="labels" rows="5" { (value("labels", &labels)) }
-                small { "One key=value on each line." }
-            }
-            label.field {
-                "Site"
-                select name="site" {
-                    option value="" { "No site" }
-                    @for name in &sites { option selected[name == site] { (name) } }
-                }
-            }
+            (labels_field(value("labels", &labels)))
+            (site_field(&sites, site))
             label.field {
                 "Visibility"
                 select name="visibility" {
@@ -100,25 +91,7 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
 }
 
 async fn save(visitor: &Visitor, fields: &FormData) -> Result<(), ApiError> {
-    let label = |line: &str| {
-        let invalid = || {
-            ApiError::new(
-                StatusCode::BAD_REQUEST,
-                format!("The label {line:?} must have the form key=value."),
-            )
-        };
-        let (key, value) = line.split_once('=').ok_or_else(invalid)?;
-        Ok(JsonObject::from_iter([
-            ("key".to_owned(), json!(key.trim())),
-            ("value".to_owned(), json!(value.trim())),
-        ]))
-    };
-    let labels = fields
-        .get("labels")
-        .lines()
-        .filter(|line| !line.trim().is_empty())
-        .map(label)
-        .collect::<Result<Vec<JsonObject>, ApiError>>()?;
+    let labels = parse_labels(fields.get("labels"))?;
     let path = resource_path("deployments", &visitor.id);
     let site = fields.get("site");
     let visibility = fields.get("visibility");

@@ -13,10 +13,11 @@ use super::commands::render_commands;
 use super::executions::{progress, render_progress_bar, target_name};
 use super::log;
 use super::timeline::{MAX_ROWS, attempts, load_critical_path, render_timeline};
-use crate::api::{ApiError, resource_path};
+use crate::api::{ApiError, encode, resource_path};
 use crate::components::{copy_button, render_pairs, render_terminal_text, status_line};
 use crate::formatting::{ago, format_duration, format_number, render_time};
 use crate::layout::{Page, Tab};
+use crate::permissions::Permissions;
 use crate::status_icons::execution_status;
 use crate::visitor::Visitor;
 
@@ -101,7 +102,9 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 (render_status(&details, now))
             }
             @if matches!(offered, [("resume", _)]) {
-                div.row { (super::actions::resume_button(&visitor, execution, true)) }
+                div.row { (super::resume::resume_button(&visitor, execution, true)) }
+            } @else if let Some(url) = revert_url(&visitor, execution, permissions) {
+                div.row { a.button href=(url) { "Return to the previous version" } }
             } @else if !offered.is_empty() {
                 form.row method="post" {
                     @for (action, caption) in offered { button name="action" value=(action) { (caption) } }
@@ -169,6 +172,15 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         main,
     )
     .with_activity(execution.ended_at.is_none()))
+}
+
+/// Returns the page that previews an update to the blueprint and inputs from before this update.
+fn revert_url(visitor: &Visitor, execution: &Execution, permissions: &Permissions) -> Option<String> {
+    let is_finished_update = execution.workflow_id == "update" && execution.status == ExecutionStatus::Terminated;
+    let update = execution.parameters["update_id"].as_str()?;
+    let deployment = visitor.resource_url("deployments", execution.deployment_id.as_ref()?);
+    let is_offered = is_finished_update && permissions.allows(Permission::DeploymentUpdateCreate);
+    is_offered.then(|| format!("{deployment}/update?revert={}", encode(update)))
 }
 
 fn describe_retry(retry: &Retry, now: Timestamp) -> String {

@@ -7,6 +7,7 @@ use conclave_runtime::clock;
 use jiff::Timestamp;
 use maud::{Markup, html};
 
+use super::execution_group::GroupProgress;
 use super::lists::ListPage;
 use crate::api::{ApiError, total};
 use crate::formatting::{format_duration, format_number, parse_local_time, pluralize, render_time};
@@ -38,13 +39,16 @@ const FILTERS: [(&str, &str, Query); 7] = [
     ("waiting", "Waiting", &[("status", "queued"), ("status", "scheduled")]),
 ];
 
+/// Returns the API parameters of a status filter.
+pub(super) fn status_query(filter: &str) -> Query {
+    let found = FILTERS.iter().find(|(name, ..)| *name == filter);
+    found.map_or(&[], |(.., query)| query)
+}
+
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let selected = visitor.param("status");
     let group = visitor.param("group");
-    let filter = FILTERS
-        .iter()
-        .find(|(name, ..)| *name == selected)
-        .map_or(&[][..], |(.., query)| query);
+    let filter = status_query(selected);
     let range = time_range(&visitor);
     let others = [
         ("_sort", "-created_at"),
@@ -56,12 +60,18 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let list = ListPage::load(&visitor, "/executions", &query).await?;
     let queue_query = [("status", "queued"), ("_sort", "created_at"), ("_size", "1")];
     let queue = visitor.api.list::<Execution>("/executions", &queue_query).await?;
+    let progress = match group {
+        "" => None,
+        id => Some(GroupProgress::load(&visitor, id).await?),
+    };
     let main = html! {
         div.head {
             div {
                 h1 { "Executions" }
                 p.dim { (list.describe_total("execution")) @if !group.is_empty() { " in this group" } }
+                @if let Some(progress) = &progress { (progress.render_status()) }
             }
+            @if let Some(progress) = &progress { (progress.render_actions(&visitor)) }
         }
         @if let Some(oldest) = queue.items.first() { p #queue {
             a href=(visitor.page_url("/executions?status=waiting")) { (pluralize(total(&queue), "queued execution")) }
@@ -85,7 +95,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
             (list.pagination(&visitor))
         }
     };
-    Ok(Page::new("Executions", Tab::Executions, main))
+    Ok(Page::new("Executions", Tab::Executions, main).with_activity(progress.is_some_and(|group| group.is_active())))
 }
 
 /// Returns the API's `_range` for the times in the URL, or an empty string.

@@ -1,12 +1,15 @@
 //! Forms generated from blueprint declarations: deployment inputs and workflow parameters.
 
 mod field_kind;
+#[cfg(test)]
+mod round_trip;
 
-pub(super) use self::field_kind::{GROUP, PASSWORD, TENANT, USER, parse_structured};
+pub(super) use self::field_kind::{GROUP, LINE, LINES, PASSWORD, TENANT, USER};
 
 use std::collections::BTreeMap;
 
 use conclave_blueprint::deployment::check_value;
+use conclave_blueprint::functions::contains_calls;
 use conclave_blueprint::{ErrorClass, Map as PlanMap, Value as PlanValue};
 use conclave_model::stored::{DataTypes, Declaration, Declarations};
 use http::StatusCode;
@@ -298,16 +301,21 @@ impl Field {
         if submitted == self.kind.format_value(self.default()) {
             return Ok(None);
         }
-        if submitted.trim().is_empty() && !(self.kind.is_text() && self.default().is_string()) {
-            return Ok(None);
+        if submitted.trim().is_empty() && !self.kind.is_text() {
+            // Applying the default would store something other than what the form shows.
+            return match self.default() {
+                Value::Null => Ok(None),
+                default => Err(format!("Enter a value. The default is {default}.")),
+            };
         }
         let value = self.kind.parse(&self.schema, submitted)?;
         let item = Declaration {
             type_name: self.schema.item_type.clone(),
             ..Declaration::default()
         };
-        // The manager validates references to other resources.
-        if !self.kind.is_name() && !FieldKind::from_schema(&item).is_name() {
+        // The manager validates references to other resources, and the results of functions.
+        let is_reference = self.kind.is_name() || FieldKind::from_schema(&item).is_name();
+        if !is_reference && !contains_calls(&PlanValue::from(&value)) {
             let schema = validation_schema(&self.schema);
             check_value(&self.name, &schema, &PlanValue::from(&value), None).map_err(|error| {
                 // The description of a constraint is more helpful than the name of its operator.
@@ -363,14 +371,15 @@ impl Field {
                         aria-invalid=[is_invalid] aria-describedby=[describes]
                     {
                         @if is_required || self.default().is_null() { option value="" { "Select a value" } }
-                        @for choice in field_kind::choices(&self.schema).iter().map(field_kind::display_value) {
+                        @for choice in field_kind::choices(&self.schema).iter().map(field_kind::choice_text) {
                             option value=(choice) selected[choice == value] {
                                 (self.captions.get(&choice).unwrap_or(&choice))
                             }
                         }
                     },
-                    FieldKind::Multiline | FieldKind::Structured => {
+                    FieldKind::Text(_) | FieldKind::Multiline(_) | FieldKind::Structured => {
                         textarea.mono[self.kind == FieldKind::Structured] id=(id) name=(id)
+                            data-line[matches!(self.kind, FieldKind::Text(_))] spellcheck="false"
                             rows=(field_kind::rows(&self.schema, value)) required[is_required]
                             aria-invalid=[is_invalid] aria-describedby=[describes]
                         {
@@ -398,7 +407,7 @@ impl Field {
 fn validation_schema(declaration: &Declaration) -> PlanMap {
     let mut schema = PlanMap::new();
     for (key, name) in [("type", &declaration.type_name), ("item_type", &declaration.item_type)] {
-        if !name.is_empty() {
+        if !name.is_empty() && ![LINE, LINES].contains(&name.as_str()) {
             schema.insert(key, name.as_str());
         }
     }

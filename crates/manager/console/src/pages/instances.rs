@@ -67,7 +67,7 @@ impl InstanceState {
             StatusIcon::Active if checks.service_state == Some(ServiceCondition::Failed) => StatusIcon::Failed,
             StatusIcon::Active if checks.status.ok == Some(false) => StatusIcon::Failed,
             StatusIcon::Active if health.deployment.nonresponsive_hosts.contains(&self.id) => StatusIcon::Failed,
-            StatusIcon::Active if self.has_configuration_drift => StatusIcon::Warning,
+            StatusIcon::Active if self.has_configuration_drift || checks.has_pending_changes() => StatusIcon::Warning,
             icon => icon,
         }
     }
@@ -313,6 +313,7 @@ async fn render_instance_panel(visitor: &Visitor, id: &str, health: &DeploymentH
             serde_json::Value::String(error) => { "Its status check failed: " (error_cause(error)) },
             other => { "Its status check failed: " code { (other) } },
         } },
+        _ if checks.has_pending_changes() => "An update has skipped a change of it. The next update applies it.",
         StatusIcon::Warning => {
             "Its configuration differs from the blueprint. "
             @if !checks.configuration_drift.result.is_null() {

@@ -6,6 +6,7 @@ mod api_reference;
 mod audit;
 mod availability;
 mod blueprint;
+mod blueprint_files;
 mod blueprints;
 mod bulk;
 mod charts;
@@ -21,6 +22,7 @@ mod deployments;
 mod disk_space;
 mod events;
 mod execution;
+mod execution_group;
 mod executions;
 mod failover_history;
 mod get_started;
@@ -33,8 +35,10 @@ mod loss;
 mod multipart;
 mod overview;
 mod password;
+mod placement;
 mod policies;
 mod resources;
+mod resume;
 mod run;
 mod search;
 mod timeline;
@@ -109,11 +113,15 @@ pub(crate) fn routes() -> Router<Console> {
             "/blueprints/{id}/archive",
             get(|visitor| actions::download(visitor, "blueprints")),
         )
-        .route("/executions", view(|visitor| executions::page(visitor).boxed()))
+        .route(
+            "/executions",
+            view(|visitor| executions::page(visitor).boxed()).post(execution_group::cancel),
+        )
         .route(
             "/executions/{id}",
-            view(|visitor| execution::page(visitor).boxed()).post(actions::execution_action),
+            view(|visitor| execution::page(visitor).boxed()).post(resume::submit),
         )
+        .route("/executions/{id}/resume", view(|visitor| resume::page(visitor).boxed()))
         .route(
             "/api",
             view(|visitor| api_reference::page(visitor).boxed()).post(api_reference::submit),

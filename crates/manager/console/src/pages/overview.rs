@@ -9,7 +9,7 @@ use conclave_status::{ClusterStatus, Health};
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 
-use super::actions::resume_button;
+use super::resume::resume_button;
 use super::{cluster, deployments, executions, failover_history, get_started};
 use crate::api::{ApiError, encode, total};
 use crate::formatting::{ago, capitalize, format_number};

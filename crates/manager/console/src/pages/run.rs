@@ -5,16 +5,16 @@ use std::ops::Not;
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
-use conclave_model::stored::{self, Declaration, Declarations};
+use conclave_model::stored::{self, Declaration, Declarations, NodeGroup};
 use conclave_model::{Deployment, DeploymentId, Execution};
 use http::{Method, StatusCode};
 use maud::html;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::commands::{is_derivation, render_form_commands};
 use super::inputs::Form;
-use super::loss::Outline;
+use super::loss;
 use crate::api::{ApiError, ApiRequest};
 use crate::components::{alert, checkbox, is_confirmed, loss_confirmation, time_field};
 use crate::form_data::FormData;
@@ -59,11 +59,44 @@ impl RunRequest {
     fn to_api_request(&self) -> ApiRequest {
         (Method::POST, "/executions".into(), json!(self))
     }
+
+    async fn loss(&self, visitor: &Visitor) -> Result<Option<String>, ApiError> {
+        if self.dry_run {
+            return Ok(None);
+        }
+        Ok(loss::describe(&loss::preview(visitor, json!(self)).await?))
+    }
+}
+
+/// The fields of a node that the form offers.
+#[derive(Deserialize)]
+struct NodeOutline {
+    id: String,
+    type_hierarchy: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct InstanceOutline {
+    id: String,
+    node_id: String,
+}
+
+struct Outline {
+    nodes: Vec<NodeOutline>,
+    instances: Vec<InstanceOutline>,
+}
+
+impl Outline {
+    /// Returns the number of instances of a node, or of a scaling group.
+    fn size(&self, deployment: &Deployment, name: &str) -> usize {
+        let group: NodeGroup<'_> = stored::read(&deployment.scaling_groups[name]);
+        let of_node = self.instances.iter().filter(|instance| instance.node_id == name);
+        group.properties.current_instances.unwrap_or_else(|| of_node.count())
+    }
 }
 
 struct RunForm {
     deployment: Deployment,
-    outline: Outline,
     workflow: String,
     parameters: Form,
 }
@@ -82,16 +115,8 @@ impl RunForm {
             ]
         };
         let outline = Outline {
-            nodes: visitor
-                .api
-                .list("/nodes", &all("id,type_hierarchy,host_id,relationships"))
-                .await?
-                .items,
-            instances: visitor
-                .api
-                .list("/node-instances", &all("id,node_id,state"))
-                .await?
-                .items,
+            nodes: visitor.api.list("/nodes", &all("id,type_hierarchy")).await?.items,
+            instances: visitor.api.list("/node-instances", &all("id,node_id")).await?.items,
         };
         add_missing_types(&mut declared, workflow);
         let mut captions = BTreeMap::new();
@@ -108,7 +133,6 @@ impl RunForm {
         parameters.offer("node_instance", instances.map(|instance| instance.id.clone()).collect());
         Ok(Self {
             deployment,
-            outline,
             workflow: workflow.to_owned(),
             parameters,
         })
@@ -133,15 +157,20 @@ impl RunForm {
         })
     }
 
-    fn loss(&self, request: &RunRequest) -> Option<String> {
-        let loss = self.outline.loss(&self.deployment, &self.workflow, &request.parameters);
-        loss.filter(|_| !request.dry_run)
-    }
-
     /// `request` is what the form would send, if it is valid.
-    fn render(&self, visitor: &Visitor, fields: &FormData, request: Option<RunRequest>, error: Option<&str>) -> Page {
+    async fn render(
+        &self,
+        visitor: &Visitor,
+        fields: &FormData,
+        request: Option<RunRequest>,
+        error: Option<&str>,
+    ) -> Page {
         let workflow = &self.workflow;
-        let loss = request.as_ref().and_then(|request| self.loss(request));
+        let loss = match &request {
+            // A submission previews the request again, and shows the error.
+            Some(request) => request.loss(visitor).await.ok().flatten(),
+            None => None,
+        };
         let request = request.as_ref().map(RunRequest::to_api_request);
         let main = html! {
             (visitor.breadcrumbs("deployments", Some(&self.deployment.display_name)))
@@ -175,10 +204,8 @@ impl RunForm {
     ) -> Result<Execution, ApiError> {
         // The first attempt of a retried submission may have deleted some of the instances already.
         let is_retry = fields.is_checked("again") && fields.get("confirmation") == visitor.id;
-        if self
-            .loss(&request)
-            .is_some_and(|loss| !is_retry && !is_confirmed(fields, &loss, &visitor.id))
-        {
+        let loss = if is_retry { None } else { request.loss(visitor).await? };
+        if loss.is_some_and(|loss| !is_confirmed(fields, &loss, &visitor.id)) {
             let message = "Nothing has started. Review what this workflow deletes, and confirm it below.";
             return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
         }
@@ -240,7 +267,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         .parameters
         .default_values()
         .map(|values| form.request(values, &fields));
-    Ok(form.render(&visitor, &fields, request.transpose()?, None))
+    Ok(form.render(&visitor, &fields, request.transpose()?, None).await)
 }
 
 /// Starts the workflow and redirects to its execution.
@@ -255,7 +282,12 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
         Err(error) => (None, Some(error)),
     };
     if is_derivation(&fields) {
-        return page_response(&visitor, StatusCode::OK, form.render(&visitor, &fields, request, None)).await;
+        return page_response(
+            &visitor,
+            StatusCode::OK,
+            form.render(&visitor, &fields, request, None).await,
+        )
+        .await;
     }
     if let Some(request) = &request {
         match form.start(&visitor, request.clone(), &fields).await {
@@ -269,7 +301,7 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
     page_response(
         &visitor,
         status,
-        form.render(&visitor, &fields, request, message.as_deref()),
+        form.render(&visitor, &fields, request, message.as_deref()).await,
     )
     .await
 }

@@ -1,7 +1,11 @@
 //! The page that previews and applies a deployment update. Nothing changes until the user confirms the preview.
 
 mod changes;
+mod files;
+mod line_diff;
+mod revert;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
@@ -12,9 +16,12 @@ use maud::{Markup, html};
 use serde_json::{Value, json};
 
 use self::changes::render_changes;
+use self::files::render_file_changes;
+use self::revert::Revert;
 use super::actions::response_or_error;
 use super::commands::render_commands;
 use super::inputs::Form;
+use super::loss::count_deleted;
 use crate::api::{ApiError, ApiRequest, resource_path};
 use crate::components::{alert, checkbox, confirmation_field, status_line};
 use crate::form_data::FormData;
@@ -59,11 +66,14 @@ struct UpdateForm {
     blueprint: String,
     blueprints: Vec<String>,
     inputs: Form,
+    /// The update whose earlier blueprint and inputs the form starts from.
+    revert: Option<Revert>,
 }
 
 struct Preview {
     update: DeploymentUpdate,
     nodes: Vec<Node>,
+    file_changes: Markup,
     /// Identifies the request and its effect, so that only what the user has seen is applied.
     fingerprint: String,
     /// The request that applies the update.
@@ -86,9 +96,13 @@ impl Preview {
 impl UpdateForm {
     async fn load(visitor: &Visitor, fields: &FormData) -> Result<Self, ApiError> {
         let deployment: Deployment = visitor.resource("deployments").await?;
+        let earlier = revert::load_update(visitor, &deployment).await?;
+        let default_blueprint = earlier
+            .as_ref()
+            .map_or(&deployment.blueprint_id, |update| &update.old_blueprint_id);
         let blueprint = fields
             .get_optional("blueprint_id")
-            .unwrap_or(&deployment.blueprint_id)
+            .unwrap_or(default_blueprint)
             .to_owned();
         let plan = visitor
             .api
@@ -97,12 +111,14 @@ impl UpdateForm {
             .plan
             .unwrap_or_default();
         let mut plan: PlanInputs = stored::read(&plan);
-        // An input keeps its current value unless the user changes it.
+        // An input keeps its current or earlier value unless the user changes it.
+        let values = earlier.as_ref().map_or(&deployment.inputs, |update| &update.old_inputs);
         for (name, schema) in &mut plan.inputs {
-            if let Some(current) = deployment.inputs.get(name) {
-                schema.default = Some(current.clone());
+            if let Some(value) = values.get(name) {
+                schema.default = Some(value.clone());
             }
         }
+        let revert = earlier.map(|update| Revert::new(&update, &deployment, plan.inputs.keys()));
         let mut inputs = Form::for_inputs(plan.inputs, &plan.data_types).sorted();
         inputs.load_suggestions(visitor).await?;
         let mut blueprints = visitor.api.names("/blueprints", "id").await?;
@@ -114,6 +130,7 @@ impl UpdateForm {
             blueprint,
             blueprints,
             inputs,
+            revert,
         })
     }
 
@@ -131,6 +148,9 @@ impl UpdateForm {
             "reinstall_list": reinstall_list,
             "update_plugins": !fields.is_checked("keep_plugins"),
         });
+        if let Some(revert) = &self.revert {
+            revert.complete(&mut body);
+        }
         for (name, _) in OPTIONS {
             body[name] = fields.is_checked(name).into();
         }
@@ -147,11 +167,15 @@ impl UpdateForm {
     }
 
     async fn preview(&self, visitor: &Visitor, fields: &FormData, inputs: &Value) -> Result<Preview, ApiError> {
+        if let Some(revert) = &self.revert {
+            revert.check_masked_inputs(inputs)?;
+        }
         let request = self.request(fields, inputs, true);
         let update: DeploymentUpdate = visitor.api.send(request.clone()).await?;
         let effect = update
             .affected_instances
             .iter()
+            .chain(&update.possibly_affected_instances)
             .map(|group| (group.action, &group.node_id, group.instance_ids.len(), &group.reason));
         let fingerprint = blake3::hash(json!([request.2, Vec::from_iter(effect)]).to_string().as_bytes()).to_string();
         let nodes = visitor
@@ -163,6 +187,7 @@ impl UpdateForm {
             .await?
             .items;
         Ok(Preview {
+            file_changes: render_file_changes(visitor, &update.old_blueprint_id, &update.new_blueprint_id).await,
             update,
             nodes,
             fingerprint,
@@ -175,7 +200,7 @@ impl UpdateForm {
         let main = html! {
             (visitor.breadcrumbs("deployments", Some(&self.deployment.display_name)))
             div.head { div {
-                h1 { "Update deployment" }
+                h1 { @if self.revert.is_some() { "Return to the previous version" } @else { "Update deployment" } }
                 @if let Some(preview) = preview { (render_summary(preview)) }
                 p.dim { "No changes have been applied. The preview refreshes when you change an input or option." }
             } }
@@ -199,6 +224,7 @@ impl UpdateForm {
                     @if let Some(preview) = preview {
                         (render_affected(preview))
                         (render_changes(preview, &self.deployment))
+                        (preview.file_changes)
                     }
                 }
                 aside.area.stack aria-label="Options" {
@@ -281,9 +307,18 @@ fn render_summary(preview: &Preview) -> Markup {
         .iter()
         .map(|(action, .., verb)| (preview.count(*action), verb))
         .filter(|(count, _)| *count > 0);
-    let parts: Vec<_> = counts
+    let mut parts: Vec<_> = counts
         .map(|(count, verb)| format!("{} to {verb}", pluralize(count, "instance")))
         .collect();
+    for (groups, caption) in [
+        (&preview.update.possibly_affected_instances, "possibly affected"),
+        (&preview.update.pending_instances, "left for a later update"),
+    ] {
+        let instances = HashSet::<&String>::from_iter(groups.iter().flat_map(|group| &group.instance_ids));
+        if !instances.is_empty() {
+            parts.push(format!("{} {caption}", pluralize(instances.len(), "instance")));
+        }
+    }
     match parts.is_empty() {
         true => status_line(StatusIcon::Succeeded, "Preview: no instances are affected.", ""),
         false => status_line(StatusIcon::Warning, format!("Preview: {}.", parts.join(", ")), ""),
@@ -310,20 +345,25 @@ fn render_affected(preview: &Preview) -> Markup {
                 }
             } } } }
         } }
-        @if !possible.is_empty() {
-            h2 { "Possibly affected instances" }
-            div.scroll #possibly-affected tabindex="0" role="group" aria-label="Possibly affected instances" { table {
-                thead { tr { th { "Action" } th { "Node" } th.num { "Instances" } th { "Condition" } } }
-                tbody { @for (action, icon, caption, _) in ACTIONS {
-                    @for group in possible.iter().filter(|group| group.action == action) { tr {
-                        td { (icon.with_label(caption)) }
-                        td { (render_node(group)) }
-                        td.num { (format_number(group.instance_ids.len())) }
-                        td { (group.reason) }
-                    } }
+        (render_further("possibly-affected", "Possibly affected instances", "Condition", possible))
+        (render_further("pending", "Left for a later update", "Reason", &preview.update.pending_instances))
+    } }
+}
+
+fn render_further(id: &str, title: &str, last_column: &str, groups: &[AffectedInstances]) -> Markup {
+    html! { @if !groups.is_empty() {
+        h2 { (title) }
+        div.scroll id=(id) tabindex="0" role="group" aria-label=(title) { table {
+            thead { tr { th { "Action" } th { "Node" } th.num { "Instances" } th { (last_column) } } }
+            tbody { @for (action, icon, caption, _) in ACTIONS {
+                @for group in groups.iter().filter(|group| group.action == action) { tr {
+                    td { (icon.with_label(caption)) }
+                    td { (render_node(group)) }
+                    td.num { (format_number(group.instance_ids.len())) }
+                    td { (group.reason) }
                 } }
             } }
-        }
+        } }
     } }
 }
 
@@ -334,6 +374,7 @@ fn render_node(group: &AffectedInstances) -> Markup {
 fn render_confirmation(visitor: &Visitor, preview: &Preview) -> Markup {
     let [removed, reinstalled] =
         [InstanceAction::Remove, InstanceAction::Reinstall].map(|action| preview.count(action));
+    let at_risk = count_deleted(&preview.update.possibly_affected_instances);
     html! { section.form aria-labelledby="confirm" {
         h2 #confirm { "Confirm update" }
         input type="hidden" name="previewed" value=(preview.fingerprint);
@@ -347,9 +388,10 @@ fn render_confirmation(visitor: &Visitor, preview: &Preview) -> Markup {
                 ". "
             }
             @if reinstalled > 0 { (pluralize(reinstalled, "instance")) " will be unavailable during the reinstall. " }
+            @if at_risk > 0 { "Up to " (pluralize(at_risk, "instance")) " may be deleted, as listed. " }
             span.dim { "A failed or cancelled update is rolled back, but deleted data is not restored." }
         }
-        @if removed + reinstalled > 0 { (confirmation_field(&visitor.id)) }
+        @if removed + reinstalled + at_risk > 0 { (confirmation_field(&visitor.id)) }
         div.row { button.main.danger[removed > 0] name="then" value="apply" {
             @if removed > 0 { "Remove " (pluralize(removed, "instance")) " and update" } @else { "Update" }
         } }

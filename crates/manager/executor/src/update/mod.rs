@@ -50,6 +50,23 @@ struct UpdateParameters {
     plugins_update_id: Option<Uuid>,
 }
 
+/// Planning time grows with the deployment's size, so planning must not block an async worker thread.
+async fn plan_in_background(
+    rows: DeploymentRows,
+    declared: Value,
+    settings: StartUpdate,
+    secrets: HashSet<String>,
+    plugins_update_id: Option<Uuid>,
+) -> Result<UpdatePlan, UpdateError> {
+    let parameters = UpdateParameters {
+        settings,
+        update_id: String::new(),
+        plugins_update_id,
+    };
+    let work = move || plan::build_update_plan(&rows, &declared, &parameters, &secrets);
+    conclave_runtime::compute(work).await.map_err(internal_error)?
+}
+
 impl Executor {
     /// Plans an update against the deployment's current state. Nothing is changed.
     ///
@@ -69,7 +86,14 @@ impl Executor {
             None => store.blueprint_plan_get(&reader.tenant, blueprint).await?,
         };
         let secrets = store.secret_keys(reader).await?;
-        Self::plan_update_of(rows, declared, request.parameters.clone(), secrets).await
+        plan_in_background(
+            rows,
+            declared,
+            request.parameters.clone(),
+            secrets,
+            request.plugins_update,
+        )
+        .await
     }
 
     /// Plans an update to the blueprint plan `declared`, as if exactly these secrets existed.
@@ -82,9 +106,7 @@ impl Executor {
         parameters: StartUpdate,
         secrets: HashSet<String>,
     ) -> Result<UpdatePlan, UpdateError> {
-        // Planning time grows with the deployment's size, so planning must not block an async worker thread.
-        let work = move || plan::build_update_plan(&rows, &declared, &parameters, &secrets);
-        conclave_runtime::compute(work).await.map_err(internal_error)?
+        plan_in_background(rows, declared, parameters, secrets, None).await
     }
 
     /// Stores a planned update and returns its ID. Unless it is a preview, some manager then runs it.

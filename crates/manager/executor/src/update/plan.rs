@@ -1,7 +1,7 @@
 //! Plans a deployment update: computes the new rows from the current rows and the new blueprint's plan. This module
 //! does no I/O.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use conclave_blueprint::deployment::{
     DeploymentRequest, ManagerLookup, charge_components, deployment_dependencies, deployment_plan,
@@ -14,18 +14,20 @@ use conclave_blueprint::topology::{Instance, InstanceRelationship};
 use conclave_blueprint::update::{Deployed, EntityIdSegment, EntityType, Step, Update, keep_key_secrets};
 use conclave_blueprint::{Map, MemoryBudget, Plan, Value as PlanValue};
 use conclave_model::StartUpdate;
-use conclave_store::{DeploymentRows, FoldedNode, NewNode, PlannedChanges, UpdateEnd, UpdateStart};
-use conclave_workflow::{Link, UpdateDiff};
+use conclave_store::{DeploymentRows, FoldedNode, NewInstance, NewNode, PlannedChanges, UpdateEnd, UpdateStart};
+use conclave_workflow::{Effects, Link, Program, Topology, UpdateDiff};
 use serde_json::{Value, json};
 
+use super::UpdateParameters;
 use super::changed_inputs::InputChange;
 use super::components::replaced_instances;
-use super::preview::{Preview, preview_update};
+use super::preview::{Preview, describe_pending, preview_update};
 use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, internal_error};
 use crate::modification::{added_instance_rows, plan_instances, plan_map};
 use crate::references::InputReference;
 use crate::rows::{RandomSuffix, new_dependencies, new_node};
+use crate::topology::{interim_instances, planned_node, stored_node};
 
 /// The changes that an update would make.
 #[derive(Debug)]
@@ -46,13 +48,14 @@ impl UpdatePlan {
     }
 }
 
-/// Plans an update. `parameters` are the workflow's parameters, and `declared` is the new blueprint's plan.
+/// Plans an update. `declared` is the new blueprint's plan.
 pub(super) fn build_update_plan(
     rows: &DeploymentRows,
     declared: &Value,
-    parameters: &StartUpdate,
+    workflow_parameters: &UpdateParameters,
     secrets: &HashSet<String>,
 ) -> Result<UpdatePlan, UpdateError> {
+    let parameters = &workflow_parameters.settings;
     let deployment = &rows.deployment;
     let before = stored_nodes(rows)?;
     let declared = Plan::from_json(declared).map_err(internal_error)?;
@@ -83,6 +86,7 @@ pub(super) fn build_update_plan(
         outputs: &outputs,
         workflows: &workflows,
         groups: &groups,
+        scaling_groups: &scaling_groups,
     };
     let update = Update::between(&deployed, &plan);
     if !update.unsupported.is_empty() {
@@ -125,23 +129,33 @@ pub(super) fn build_update_plan(
     };
     difference.with_changed_inputs = input_change.affected_instances(&declared, &plan, &instances, &difference);
     difference.replaced = replaced_instances(&plan, rows, &difference);
-    let added = modification
-        .added_and_related
-        .iter()
-        .filter(|modified| modified.kind.is_some());
-    let all: Vec<_> = instances
-        .iter()
-        .chain(added.map(|modified| &modified.instance))
-        .collect();
+    let added = added_instance_rows(rows, &modification);
+    let relationships = changes.interim_relationships()?;
+    let topology = interim_topology(rows, &nodes, &added, &relationships).map_err(internal_error)?;
+    let mut end = changes.end(&nodes, rows, &plan)?;
+    let program = Program::update(json!(workflow_parameters));
+    let mut pending = BTreeMap::new();
+    // An update of plugins neither applies nor forgets what earlier updates have skipped.
+    if workflow_parameters.plugins_update_id.is_none() {
+        difference.add_pending_changes(&topology);
+        pending = program.pending_changes(&topology, &difference);
+        end.pending = json!(pending);
+    }
+    let effects = Effects {
+        difference,
+        ..Effects::default()
+    };
+    let forecast = program.forecast(&topology, &effects)?;
+    let pending = describe_pending(&pending, |id| topology.node_of(id));
     let runtime_only_evaluation = parameters
         .runtime_only_evaluation
         .unwrap_or(deployment.runtime_only_evaluation);
     Ok(UpdatePlan {
-        preview: preview_update(&plan, rows, &all, &difference, parameters),
+        preview: preview_update(&plan, rows, forecast, pending),
         references: assumed.into_references(),
         inputs: plan_json["inputs"].clone(),
         start: UpdateStart {
-            difference: serde_json::to_value(difference).map_err(internal_error)?,
+            difference: serde_json::to_value(effects.difference).map_err(internal_error)?,
             sections: json!({
                 "description": plan_json["description"],
                 "inputs": plan_json["inputs"],
@@ -153,10 +167,10 @@ pub(super) fn build_update_plan(
                 "scaling_groups": with_current_counts(&plan.scaling_groups, &scaling_groups).to_json(),
                 "runtime_only_evaluation": runtime_only_evaluation,
             }),
-            added: added_instance_rows(rows, &modification),
-            relationships: changes.interim_relationships()?,
+            added,
+            relationships,
             dependencies: new_dependencies(&dependencies),
-            end: changes.end(&nodes, rows, &plan)?,
+            end,
             nodes,
             planned: PlannedChanges {
                 steps: serde_json::to_value(&update.steps).map_err(internal_error)?,
@@ -165,6 +179,20 @@ pub(super) fn build_update_plan(
             },
         },
     })
+}
+
+/// Returns the topology during the update, which has both the added and the removed parts.
+fn interim_topology(
+    rows: &DeploymentRows,
+    nodes: &[NewNode],
+    added: &[NewInstance],
+    relationships: &[(String, Value)],
+) -> serde_json::Result<Topology> {
+    let kept: HashSet<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
+    let removed = rows.nodes.iter().filter(|row| !kept.contains(&*row.id));
+    let all_nodes = nodes.iter().map(planned_node).chain(removed.map(stored_node));
+    let instances = interim_instances(rows, added, relationships)?;
+    Ok(Topology::new(all_nodes.collect::<Result<_, _>>()?, instances))
 }
 
 /// Converts the stored node rows to plan nodes.
@@ -433,6 +461,7 @@ impl<'i> InstanceChanges<'i> {
             removed_instances: self.removed.iter().map(|id| (*id).to_owned()).collect(),
             nodes: relationships,
             instances: kept.map(instance).collect::<Result<_, UpdateError>>()?,
+            pending: Value::Null,
         })
     }
 }

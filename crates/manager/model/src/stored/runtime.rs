@@ -11,6 +11,16 @@ pub struct SystemProperties {
     pub service_state: Option<ServiceCondition>,
     pub status: CheckResult,
     pub configuration_drift: CheckResult,
+    pending_install: Value,
+    pending_reinstall: Value,
+    pending_relationships: Value,
+}
+
+impl SystemProperties {
+    /// Returns whether an update has skipped a change of the instance.
+    pub fn has_pending_changes(&self) -> bool {
+        self.pending_install == true || self.pending_reinstall == true || self.pending_relationships.is_array()
+    }
 }
 
 string_enum! {
@@ -63,30 +73,4 @@ pub struct ErrorCause<'a> {
     pub type_name: &'a str,
     pub message: &'a str,
     pub traceback: &'a str,
-}
-
-/// The parameters of the built-in workflows that decide which instances are deleted.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-pub struct DeletionParameters {
-    pub recursive: bool,
-    pub abort_started: bool,
-    pub force_reinstall: bool,
-    pub full_rollback: bool,
-    pub scale_compute: bool,
-    pub scalable_entity_name: String,
-    delta: Value,
-    #[serde(deserialize_with = "super::if_valid")]
-    pub node_instance_id: Option<String>,
-    pub node_ids: Vec<Value>,
-    pub node_instance_ids: Vec<Value>,
-    pub type_names: Vec<Value>,
-}
-
-impl DeletionParameters {
-    /// Returns the number of instances that `scale` adds. `cfy` sends it as a string.
-    pub fn delta(&self) -> i64 {
-        let from_text = || self.delta.as_str()?.parse().ok();
-        self.delta.as_i64().or_else(from_text).unwrap_or(1)
-    }
 }

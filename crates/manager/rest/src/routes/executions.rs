@@ -30,6 +30,9 @@ pub(super) fn routes() -> Vec<Route> {
             Session::execution_start(request: Body).created().errors(START_ERRORS).idempotent()
                 .audited("deployment_id workflow_id id parameters:keys allow_custom_parameters force queue dry_run \
                     scheduled_time wait_after_fail");
+        /// Returns the instances that a request to start a workflow would create, change or delete.
+        POST "/execution-previews", ExecutionStart =>
+            Session::execution_preview(request: Body).errors(START_ERRORS).read_only();
         /// Deletes finished executions with their events.
         DELETE "/executions", ExecutionDelete => delete(filters: Query, selection: Raw, request: Body)
             .audited("_range _all_tenants id workflow_id status deployment_id created_by keep_last to_datetime");

@@ -54,9 +54,12 @@ impl Store {
         let running = newest(concat!("e.status NOT IN ", inactive!()));
         let queued = newest("e.status = 'queued'");
         let ended = newest("e.ended_at IS NOT NULL");
-        // An execution without operations, such as one with a wrong parameter, has changed nothing.
+        // An execution without operations, such as one with a wrong parameter, has changed nothing. An update does
+        // not complete an install, so the failed install stays the change to resume.
         let last_change = newest(&format!(
-            "e.ended_at IS NOT NULL AND e.total_operations > 0 AND e.workflow_id NOT IN ({CHECKS})"
+            "e.ended_at IS NOT NULL AND e.total_operations > 0 AND e.workflow_id NOT IN ({CHECKS})
+            AND (e.workflow_id <> 'update' OR e.status <> 'terminated' OR NOT EXISTS (
+                SELECT FROM node_instances WHERE deployment_row_id = d.row_id AND state <> 'started'))"
         ));
         let sql = format!(
             "SELECT json_build_object('id', d.id, 'tenant_name', d.tenant_name, 'display_name', d.display_name,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{Phase, PlanError, check, install_all, is_set, uninstall_all};
+use super::{Phase, PlanError, check, install_all, is_set, require_installed, uninstall_all};
 use crate::graph::{Graph, IdSource, OnFailure};
 use crate::lifecycle::{InstanceAction, build_lifecycle_graph, heal};
 use crate::topology::Topology;
@@ -41,6 +41,9 @@ pub(super) fn graph(
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
     let affected = affected(parameters, topology)?;
+    if completed.is_empty() {
+        require_installed("heal", topology)?;
+    }
     let phase = phases(parameters).get(completed.len()).copied().unwrap_or_default();
     let mut check_parameters = serde_json::Map::new();
     match phase {

@@ -7,9 +7,11 @@
 mod agents;
 mod check;
 mod execute;
+mod forecast;
 mod heal;
 mod scale;
 mod update;
+mod update_pending;
 mod update_selection;
 
 use std::collections::{BTreeSet, HashSet};
@@ -17,8 +19,11 @@ use std::collections::{BTreeSet, HashSet};
 use conclave_types::OperationState;
 use serde_json::Value;
 
+pub use forecast::{Action, Change, Effects, Forecast};
 pub use scale::Scaling;
-pub use update::{Link, UPDATE_OPERATIONS, UpdateDiff};
+use update::UPDATE_OPERATIONS;
+pub use update::{Link, UpdateDiff};
+pub use update_pending::PendingChanges;
 
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, OnFailure, TaskKind};
@@ -348,6 +353,14 @@ impl Program {
         scale::requested_scaling(&self.call.parameters, topology, groups)
     }
 
+    pub fn is_scaling(&self) -> bool {
+        self.kind == Kind::Scale
+    }
+
+    pub fn aborts_unfinished_scaling(&self) -> bool {
+        self.is_scaling() && self.flag("abort_started")
+    }
+
     fn flag(&self, name: &str) -> bool {
         is_set(&self.call.parameters, name)
     }
@@ -359,6 +372,18 @@ fn is_set(parameters: &Value, name: &str) -> bool {
         || parameters[name]
             .as_str()
             .is_some_and(|text| text.eq_ignore_ascii_case("true"))
+}
+
+/// Rejects a workflow that would create resources in a deployment that is not installed. A deployment without instances
+/// counts as installed, so that it can be scaled out.
+fn require_installed(workflow: &str, topology: &Topology) -> Result<(), PlanError> {
+    let mut instances = topology.instance_ids().peekable();
+    if instances.peek().is_none() || instances.any(|id| topology.is_installed(id)) {
+        return Ok(());
+    }
+    Err(PlanError::Rejected(format!(
+        "the deployment is not installed, so {workflow} creates nothing: run install first"
+    )))
 }
 
 fn install_all(topology: &Topology, selected: &[&str], ids: &mut dyn IdSource) -> Result<Graph, PlanError> {

@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
 
-use super::{Effect, NextAction, Phase, PlanError, is_set};
+use super::{Effect, NextAction, Phase, PlanError, is_set, require_installed};
 use crate::engine::GraphOutcome;
 use crate::rows::ScalingGroups;
 use crate::topology::Topology;
@@ -141,6 +141,9 @@ pub(super) fn requested_scaling(
         exclude,
     };
     check_named_instances(&scaling, current, topology).map_err(PlanError::Parameter)?;
+    if delta > 0 {
+        require_installed("scale", topology)?;
+    }
     Ok(scaling)
 }
 

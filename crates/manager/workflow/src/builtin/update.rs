@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::update_selection::{Drift, PhasePlanner, has_drift_check, is_installed, reinstalls_on_failure};
+use super::update_selection::{Drift, PhasePlanner, has_drift_check, reinstalls_on_failure};
 use super::{Effect, NextAction, Phase, PlanError, check, install_all, is_set, uninstall_all};
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, OnFailure};
@@ -18,7 +18,7 @@ use crate::lifecycle::{
 use crate::topology::Topology;
 
 /// Operations that let an instance apply a new configuration without being reinstalled.
-pub const UPDATE_OPERATIONS: [&str; 3] = [
+pub(super) const UPDATE_OPERATIONS: [&str; 3] = [
     "cloudify.interfaces.lifecycle.update",
     "cloudify.interfaces.lifecycle.update_config",
     "cloudify.interfaces.lifecycle.update_apply",
@@ -161,12 +161,15 @@ fn failed_instances(phase: &Phase) -> String {
     failed.join(", ")
 }
 
-const INPUTS_NOT_APPLIED: &str = "The changed inputs are stored but not applied; the next install applies them";
+const NOT_APPLIED: &str = "The changes are stored but not applied; a later install or update applies them";
 
-/// Fails the update if an instance would silently keep running with the former values of its inputs.
-fn reject_unapplied_inputs(planner: &PhasePlanner<'_>, topology: &Topology) -> Result<(), PlanError> {
-    let unapplied = planner.with_unapplied_inputs(topology);
-    let Some(first) = unapplied.first() else {
+/// Rejects an update if an instance would keep running with the former values of its inputs.
+pub(super) fn reject_unapplied_inputs(planner: &PhasePlanner<'_>, topology: &Topology) -> Result<(), PlanError> {
+    let unapplied = Vec::from_iter(planner.left_unchanged(topology));
+    let Some(first) = unapplied
+        .first()
+        .filter(|_| !is_set(planner.parameters, "skip_reinstall"))
+    else {
         return Ok(());
     };
     Err(PlanError::Rejected(format!(
@@ -227,17 +230,10 @@ pub(super) fn graph(
 ) -> Result<Graph, PlanError> {
     let empty = UpdateDiff::default();
     let difference = completed.first().and_then(|start| start.difference.as_ref());
-    let planner = PhasePlanner {
-        parameters,
-        completed,
-        difference: difference.unwrap_or(&empty),
-    };
-    if name == UPDATE {
-        reject_unapplied_inputs(&planner, topology)?;
-    }
+    let planner = PhasePlanner::new(parameters, completed, difference.unwrap_or(&empty));
     let selected = planner.instances(name, topology);
     let visible = topology.filtered(
-        |id| selected.contains(id) || is_installed(topology, id),
+        |id| selected.contains(id) || topology.is_installed(id),
         |link| planner.includes_link(name, link),
     );
     let selected: Vec<&str> = visible.instance_ids().filter(|id| selected.contains(*id)).collect();
@@ -258,7 +254,7 @@ pub(super) fn graph(
             let is_rollback = |id: &str| name == ROLLBACK_UPDATE && !visible.is_composition(id);
             let has_changed = |id: &str| is_rollback(id) || planner.drift(&visible, id) == Drift::Own;
             let deferred = match name {
-                UPDATE => planner.with_deferred_inputs(topology),
+                UPDATE => planner.with_deferred_changes(topology),
                 _ => BTreeSet::new(),
             };
             let graph = update_in_place(&visible, &selected, &deferred, has_changed, ids)?;
@@ -292,7 +288,7 @@ fn update_in_place(
     included.retain(|id| updated.contains(id) || awaited.contains(id) || deferred.contains(id));
     let build = |steps: StepBuilder<'_>| match updated.contains(steps.instance()) {
         true => update(steps, &has_changed),
-        false if deferred.contains(steps.instance()) => SubgraphPlan::notice(steps, INPUTS_NOT_APPLIED),
+        false if deferred.contains(steps.instance()) => SubgraphPlan::notice(steps, NOT_APPLIED),
         false => SubgraphPlan::empty(steps.instance()),
     };
     let graph = build_lifecycle_graph(topology, &included, InstanceAction::Keep, OnFailure::Retry, ids, build)?;

@@ -1,6 +1,6 @@
 //! Selects the instances and relationships that each phase of a deployment update acts on.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -14,9 +14,7 @@ use super::{Phase, check, is_set};
 use crate::engine::is_falsy;
 use crate::topology::Topology;
 
-pub(super) fn is_installed(topology: &Topology, id: &str) -> bool {
-    !["uninitialized", "deleted"].contains(&topology.state_of(id))
-}
+pub(super) const CONTAINER_IS_REINSTALLED: &str = "Its container is reinstalled.";
 
 /// Returns whether an update runs the instance's drift check. A built-in update does its own comparison.
 pub(super) fn has_drift_check(topology: &Topology, id: &str) -> bool {
@@ -56,11 +54,19 @@ struct Changed<'t> {
 /// The inputs for planning a phase.
 pub(super) struct PhasePlanner<'p> {
     pub(super) parameters: &'p Value,
-    pub(super) completed: &'p [Phase],
+    completed: &'p [Phase],
     pub(super) difference: &'p UpdateDiff,
 }
 
-impl PhasePlanner<'_> {
+impl<'p> PhasePlanner<'p> {
+    pub(super) fn new(parameters: &'p Value, completed: &'p [Phase], difference: &'p UpdateDiff) -> Self {
+        Self {
+            parameters,
+            completed,
+            difference,
+        }
+    }
+
     fn is_on(&self, name: &str) -> bool {
         is_set(self.parameters, name)
     }
@@ -94,14 +100,7 @@ impl PhasePlanner<'_> {
                 updatable.retain(|id| !unhealed.contains(id) && !waiting.contains(id));
                 updatable
             }
-            REINSTALL_UNINSTALL if self.is_on("skip_reinstall") => self.reinstall_list(topology),
-            REINSTALL_UNINSTALL => {
-                let mut roots = self.unhealed(topology);
-                roots.extend(self.classify(topology).to_reinstall);
-                let failed = self.phase(UPDATE).map_or(&empty, |phase| &phase.ignored_failures);
-                roots.extend(matching(&|id| failed.contains(id) && !topology.is_composition(id)));
-                self.with_contents(topology, roots)
-            }
+            REINSTALL_UNINSTALL => self.reinstall_reasons(topology).into_keys().collect(),
             REINSTALL_INSTALL => matching(&|id| touched(REINSTALL_UNINSTALL).contains(id)),
             INSTALL => matching(&|id| difference.added.contains(id)),
             UPDATE_DEPENDENTS => {
@@ -117,7 +116,7 @@ impl PhasePlanner<'_> {
                 let is_new = difference.added.contains(id)
                     || self.phase(REINSTALL_INSTALL).is_some() && touched(REINSTALL_UNINSTALL).contains(id);
                 let is_incomplete = difference.started.contains(id) && !is_started(id);
-                is_installed(topology, id) && (is_new || is_incomplete)
+                topology.is_installed(id) && (is_new || is_incomplete)
             }),
             ROLLBACK_UPDATE => {
                 let waiting = dependent_compositions(topology, self.instances(ROLLBACK_INSTALL, topology));
@@ -184,62 +183,106 @@ impl PhasePlanner<'_> {
         contained.filter(|id| kept.contains(id)).collect()
     }
 
-    /// Returns the instances in the user's `reinstall_list`, with the instances that they contain.
-    fn reinstall_list<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
-        let reinstall_list = self.parameters["reinstall_list"].as_array().into_iter().flatten();
-        self.with_contents(topology, reinstall_list.filter_map(Value::as_str).collect())
-    }
-
-    /// Returns whether the update applies a change to an instance whatever its drift check reports. Many checks compare
-    /// a resource only with the values that were last applied.
-    fn must_apply_change(&self, topology: &Topology, id: &str) -> bool {
-        let is_plugins_update = !self.parameters["plugins_update_id"].is_null();
-        let is_changed = self.difference.changed.contains(id) || self.difference.with_changed_inputs.contains(id);
-        let can_apply = has_update_operation(topology, id) || self.is_on("force_reinstall");
-        is_changed && can_apply && !is_plugins_update
-    }
-
-    /// Returns the instances that read a changed input, and that the update would neither update nor reinstall. With
-    /// `skip_reinstall`, the user has accepted that.
-    pub(super) fn with_unapplied_inputs<'t>(&self, topology: &'t Topology) -> Vec<&'t str> {
-        if self.is_on("skip_reinstall") {
-            return Vec::new();
+    /// Returns the instances that the update reinstalls according to the completed phases, each with the reason.
+    pub(super) fn reinstall_reasons<'t>(&self, topology: &'t Topology) -> BTreeMap<&'t str, &'static str> {
+        let mut reasons = self.planned_reinstalls(topology);
+        if !self.is_on("skip_reinstall") {
+            let failed = self.phase(UPDATE).map(|phase| &phase.ignored_failures);
+            let has_failed = |id: &&str| failed.is_some_and(|failed| failed.contains(*id));
+            let mut unrepaired = self.unhealed(topology);
+            unrepaired.extend(
+                topology
+                    .instance_ids()
+                    .filter(|id| has_failed(id) && !topology.is_composition(id)),
+            );
+            for id in unrepaired {
+                reasons.entry(id).or_insert("It could not be healed or updated.");
+            }
         }
-        let reinstalled = self.instances(REINSTALL_UNINSTALL, topology);
-        let mut unapplied = Vec::from_iter(self.kept(topology));
-        unapplied.retain(|id| self.difference.with_changed_inputs.contains(*id));
-        unapplied.retain(|id| !reinstalled.contains(id) && self.drift(topology, id) == Drift::None);
-        unapplied
+        let reinstalled = self.with_contents(topology, reasons.keys().copied().collect());
+        let reason_of = |id| (id, reasons.get(id).copied().unwrap_or(CONTAINER_IS_REINSTALLED));
+        reinstalled.into_iter().map(reason_of).collect()
     }
 
-    /// Returns the existing instances that read a changed input, and that a successful update leaves as they are.
-    /// Either the user has skipped their reinstall, or an install or uninstall has left them incomplete.
-    pub(super) fn with_deferred_inputs<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
-        let reinstalled = self.instances(REINSTALL_UNINSTALL, topology);
-        let kept = self.kept(topology);
+    /// Returns the instances that are reinstalled without an attempt to update them, but not those that they contain.
+    fn planned_reinstalls<'t>(&self, topology: &'t Topology) -> BTreeMap<&'t str, &'static str> {
+        let selected = self.parameters["reinstall_list"].as_array().into_iter().flatten();
+        let selected = BTreeSet::from_iter(selected.filter_map(Value::as_str));
+        let reason_of = |id: &str| match self.drift(topology, id) {
+            _ if selected.contains(id) => Some("It was selected for reinstall."),
+            // The update operation of a component then reports that it cannot apply the change.
+            _ if self.is_on("skip_reinstall") => None,
+            _ if self.difference.replaced.contains(id) => Some("It names another deployment."),
+            Drift::None => None,
+            _ if self.is_on("force_reinstall") => Some("It changed, and reinstall is forced."),
+            Drift::Own if !has_update_operation(topology, id) => {
+                Some("It changed, and the node has no update operation.")
+            }
+            _ => None,
+        };
+        let mut candidates = self.kept(topology);
+        // A selected container need not be started for its contents to be reinstalled.
+        candidates.extend(topology.instance_ids().filter(|id| selected.contains(id)));
+        candidates
+            .into_iter()
+            .filter_map(|id| Some((id, reason_of(id)?)))
+            .collect()
+    }
+
+    fn is_plugins_update(&self) -> bool {
+        !self.parameters["plugins_update_id"].is_null()
+    }
+
+    fn has_changed(&self, id: &str) -> bool {
+        self.difference.changed.contains(id) || self.difference.with_changed_inputs.contains(id)
+    }
+
+    /// Returns whether only a reinstall can apply a changed input, and Cloudify might not reinstall the instance. That is
+    /// the case if the instance reads the input only at run time, or has a drift check.
+    fn needs_consent(&self, topology: &Topology, id: &str) -> bool {
+        let is_checked = !self.is_on("skip_drift_check") && has_drift_check(topology, id);
+        let is_uncertain = is_checked || !self.difference.changed.contains(id);
+        let can_apply = has_update_operation(topology, id) || self.is_on("force_reinstall");
+        self.difference.with_changed_inputs.contains(id) && is_uncertain && !can_apply
+    }
+
+    /// Returns the changed instances that the update neither updates nor reinstalls. It does not depend on any check.
+    pub(super) fn left_unchanged<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+        let before_checks = PhasePlanner::new(self.parameters, &[], self.difference);
+        let reinstalled = before_checks.reinstall_reasons(topology);
+        let mut left = self.kept(topology);
+        left.retain(|id| self.has_changed(id) && !has_update_operation(topology, id) && !reinstalled.contains_key(id));
+        // New versions of plugins apply to the next operation.
+        left.retain(|_| !self.is_plugins_update());
+        left
+    }
+
+    /// Returns the existing instances whose changes a successful update only stores. Either the user has skipped their
+    /// reinstall, or an install or uninstall has left them incomplete.
+    pub(super) fn with_deferred_changes<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+        let is_incomplete = |id: &str| topology.is_installed(id) && topology.state_of(id) != "started";
         let mut deferred = BTreeSet::from_iter(topology.instance_ids());
-        deferred.retain(|id| self.difference.with_changed_inputs.contains(*id) && is_installed(topology, id));
-        deferred.retain(|id| !reinstalled.contains(id));
-        deferred.retain(|id| !kept.contains(id) || !has_update_operation(topology, id));
+        deferred.retain(|id| self.has_changed(id) && is_incomplete(id) && !self.is_plugins_update());
+        deferred.extend(self.left_unchanged(topology));
         deferred
     }
 
-    /// Returns how an instance differs from the blueprint. Without a drift check, or if it failed, only the blueprint's
-    /// changes count.
+    /// Returns how an instance differs from the blueprint. A drift check can add to the blueprint's changes, but never
+    /// cancels one, because many checks compare a resource only with the values that were last applied.
     pub(super) fn drift(&self, topology: &Topology, id: &str) -> Drift {
-        let is_checked = !self.is_on("skip_drift_check");
         let found = topology.check_results(id);
         let has_drift = |check: &Value| check["ok"] == true && !is_falsy(&check["result"]);
+        let is_checked = self.phase(DRIFT).is_some();
         let own = &found["configuration_drift"];
-        let has_own_drift = match is_checked && has_drift_check(topology, id) && own["ok"] != false {
-            true => has_drift(own),
-            false => self.difference.changed.contains(id),
-        };
+        let has_own_result = is_checked && has_drift_check(topology, id) && own["ok"] != false;
+        // An update of plugins changes no value, so the check knows better.
+        let is_overruled = self.is_plugins_update() && has_own_result;
+        let has_change = self.has_changed(id) && !is_overruled && !self.needs_consent(topology, id);
         let mut of_relationships = ["source", "target"].iter().flat_map(|end| {
             let found = found[format!("{end}_relationships_configuration_drift")].as_object();
             found.into_iter().flat_map(serde_json::Map::values)
         });
-        if has_own_drift || self.must_apply_change(topology, id) {
+        if has_change || has_own_result && has_drift(own) {
             Drift::Own
         } else if is_checked && of_relationships.any(has_drift) {
             Drift::OfRelationships
@@ -249,25 +292,15 @@ impl PhasePlanner<'_> {
     }
 
     fn classify<'t>(&self, topology: &'t Topology) -> Changed<'t> {
-        let mut to_reinstall = BTreeSet::new();
-        let mut updatable = BTreeSet::new();
-        for id in self.kept(topology) {
-            match self.drift(topology, id) {
-                // With `skip_reinstall`, the update operation reports that it cannot apply the change.
-                _ if self.difference.replaced.contains(id) && !self.is_on("skip_reinstall") => to_reinstall.insert(id),
-                Drift::None if topology.is_composition(id) => updatable.insert(id),
-                Drift::None => false,
-                _ if self.is_on("force_reinstall") && !self.is_on("skip_reinstall") => to_reinstall.insert(id),
-                Drift::Own if !has_update_operation(topology, id) => to_reinstall.insert(id),
-                _ => updatable.insert(id),
-            };
-        }
-        if self.is_on("skip_reinstall") {
-            to_reinstall.clear();
-        }
-        to_reinstall.extend(self.reinstall_list(topology));
-        let to_reinstall = self.with_contents(topology, to_reinstall);
-        updatable.retain(|id| !to_reinstall.contains(id));
+        let planned = self.planned_reinstalls(topology);
+        let to_reinstall = self.with_contents(topology, planned.into_keys().collect());
+        let mut updatable = self.kept(topology);
+        updatable.retain(|id| match self.drift(topology, id) {
+            _ if to_reinstall.contains(id) => false,
+            Drift::None => topology.is_composition(id),
+            Drift::Own => has_update_operation(topology, id),
+            Drift::OfRelationships => true,
+        });
         Changed {
             updatable,
             to_reinstall,

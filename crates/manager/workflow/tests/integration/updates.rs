@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_workflow::{Effect, GraphOutcome, Link, NextAction, Phase, PlanError, Program, UpdateDiff};
+use conclave_workflow::{
+    Action, Effect, Effects, Forecast, GraphOutcome, Link, NextAction, Phase, PlanError, Program, UpdateDiff,
+};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -149,6 +151,9 @@ impl Deployment {
 
     /// Runs the workflow as one owner, which resumes after the stored phases and crashes after `phases` more.
     fn run(&mut self, parameters: &Value, fail: &dyn Fn(&str) -> bool, mut phases: usize) -> Option<GraphOutcome> {
+        if let Err(rejection) = self.forecast(parameters) {
+            return Some(GraphOutcome::Failed(rejection.to_string()));
+        }
         let program = Program::update(parameters.clone());
         let mut completed = Vec::new();
         let mut ids = Ids(self.stored_phases.len() as u128 * 10_000);
@@ -178,13 +183,8 @@ impl Deployment {
                 _ => {
                     let topology = decode_topology(&self.nodes, &self.instances);
                     let mut run_log = RunLog::default();
-                    let phase = match program.graph(&completed, &topology, &mut ids) {
-                        Err(PlanError::Rejected(reason)) => Phase {
-                            outcome: GraphOutcome::Failed(reason),
-                            ..Phase::succeeded(&name)
-                        },
-                        graph => run_phase(&name, graph.unwrap(), &mut self.instances, &mut ids, fail, &mut run_log),
-                    };
+                    let graph = program.graph(&completed, &topology, &mut ids).unwrap();
+                    let phase = run_phase(&name, graph, &mut self.instances, &mut ids, fail, &mut run_log);
                     self.attempts.append(&mut run_log.attempts);
                     phase
                 }
@@ -192,6 +192,24 @@ impl Deployment {
             self.stored_phases.insert(name, phase.clone());
             completed.push(phase);
         }
+    }
+
+    /// Returns the forecast for an update that has not started.
+    fn forecast(&self, parameters: &Value) -> Result<Forecast, PlanError> {
+        let mut started = Self::new(self.old.clone(), self.new.clone(), &[]);
+        started.effect(Effect::StartUpdate);
+        let effects = Effects {
+            difference: self.difference.clone(),
+            ..Effects::default()
+        };
+        Program::update(parameters.clone()).forecast(&decode_topology(&started.nodes, &started.instances), &effects)
+    }
+
+    /// Returns the instances on which an operation has run.
+    fn instances_with(&self, operation: &str) -> BTreeSet<String> {
+        let attempts = self.attempts.iter();
+        let matching = attempts.filter_map(|attempt| attempt.strip_suffix(operation)?.strip_suffix(':'));
+        matching.map(str::to_owned).collect()
     }
 
     /// Returns the states of all instances.
@@ -315,8 +333,6 @@ fn changed_instance_is_updated_or_reinstalled_with_its_contents() {
     let (outcome, _) = run(&update, json!({"skip_reinstall": true}), &fails);
     let expected = "skip_reinstall prevents reinstalling them: host_1";
     assert!(matches!(outcome, GraphOutcome::Failed(reason) if reason.contains(expected)));
-    // The node's own drift check reports that no update is needed.
-    assert_eq!(run(&["check_drift"], json!({}), &|_| false).1, ["host_1:check_drift"]);
     assert_eq!(
         run(&["check_drift"], json!({"skip_drift_check": true}), &|_| false).1,
         reinstall
@@ -382,7 +398,7 @@ fn an_input_that_no_operation_can_apply_needs_a_decision() {
     let run = |parameters: Value| update_input(&["check_drift"], &[], false, &parameters);
     let (outcome, attempts) = run(json!({}));
     assert!(matches!(outcome, GraphOutcome::Failed(reason) if reason.contains("--reinstall-list app_1")));
-    assert_eq!(attempts, ["app_1:check_drift"]);
+    assert_eq!(attempts, [""; 0]);
     for (parameters, last_attempt) in [
         (json!({"skip_reinstall": true}), "app_1:check_drift"),
         (json!({"force_reinstall": true}), "app_1:create"),
@@ -392,6 +408,19 @@ fn an_input_that_no_operation_can_apply_needs_a_decision() {
         assert_eq!(outcome, GraphOutcome::Succeeded);
         assert_eq!(attempts.last().unwrap(), last_attempt);
     }
+}
+
+#[test]
+fn a_drift_check_never_cancels_a_change_of_the_blueprint() {
+    let mut blueprint = blueprint(&[], &[]);
+    blueprint.nodes.insert("rule", vec!["create", "delete", "check_drift"]);
+    let mut deployment = Deployment::new(blueprint.clone(), blueprint, &["rule"]);
+    let outcome = deployment.run(&json!({}), &|_| false, ALL_PHASES);
+    assert_eq!(outcome, Some(GraphOutcome::Succeeded));
+    assert_eq!(
+        deployment.attempts,
+        ["rule_1:check_drift", "rule_1:delete", "rule_1:create"]
+    );
 }
 
 #[test]
@@ -478,7 +507,65 @@ fn blueprints() -> impl Strategy<Value = Blueprint> {
         })
 }
 
+const OPTIONAL_OPERATIONS: [&str; 4] = ["check_drift", "check_status", "heal", "update"];
+const OPTIONS: [&str; 7] = [
+    "skip_reinstall",
+    "force_reinstall",
+    "skip_drift_check",
+    "skip_heal",
+    "install_first",
+    "reinstall_on_failure",
+    "ignore_failure",
+];
+
 proptest! {
+    /// Without failures, the workflow does exactly what the forecast calls certain. With any failing checks and
+    /// repairs, it deletes only what the forecast lists.
+    #[test]
+    fn the_forecast_is_the_plan_that_runs(
+        old in blueprints(),
+        mut new in blueprints(),
+        operations in proptest::collection::vec(proptest::sample::subsequence(&OPTIONAL_OPERATIONS, 0..=4), 5),
+        changes in proptest::collection::vec((any::<bool>(), proptest::bool::weighted(0.2)), 5),
+        options in proptest::sample::subsequence(&OPTIONS, 0..3),
+        failing in proptest::collection::vec(any::<bool>(), 0..20),
+    ) {
+        for (own, further) in new.nodes.values_mut().zip(operations) {
+            own.extend(further);
+        }
+        let mut deployment = Deployment::new(old.clone(), new.clone(), &[]);
+        let kept = old.nodes.keys().filter(|name| new.nodes.contains_key(*name));
+        for (name, (is_changed, reads_input)) in kept.zip(changes) {
+            deployment.difference.changed.extend(is_changed.then(|| instance(name)));
+            deployment.difference.with_changed_inputs.extend(reads_input.then(|| instance(name)));
+        }
+        let parameters: Value = OPTIONS.iter().map(|name| (*name, options.contains(name))).collect();
+        let Ok(forecast) = deployment.forecast(&parameters) else {
+            return Ok(());
+        };
+        let failures = std::cell::RefCell::new(failing.iter());
+        let fails = |attempt: &str| {
+            let is_optional = OPTIONAL_OPERATIONS.iter().any(|name| attempt.ends_with(name));
+            is_optional && failures.borrow_mut().next() == Some(&true)
+        };
+        let outcome = deployment.run(&parameters, &fails, ALL_PHASES).unwrap();
+        let certain = |actions: &[Action]| -> BTreeSet<String> {
+            let matching = forecast.certain.iter().filter(|change| actions.contains(&change.action));
+            matching.map(|change| change.instance.clone()).collect()
+        };
+        let mut deletable = certain(&[Action::Delete, Action::Reinstall]);
+        if !failing.contains(&true) {
+            prop_assert_eq!(&outcome, &GraphOutcome::Succeeded);
+            prop_assert_eq!(&deployment.instances_with("delete"), &deletable);
+            prop_assert_eq!(deployment.instances_with("create"), certain(&[Action::Create, Action::Reinstall]));
+            prop_assert_eq!(deployment.instances_with("update"), certain(&[Action::Update]));
+        }
+        deletable.extend(forecast.possible.iter().map(|change| change.instance.clone()));
+        // A rollback deletes what the update has added.
+        deletable.extend(certain(&[Action::Create]));
+        prop_assert!(deployment.instances_with("delete").is_subset(&deletable), "{:?}", deployment.attempts);
+    }
+
     /// With at most one failure and any changes of owner, the deployment ends up either fully updated or fully
     /// restored.
     #[test]

@@ -1,15 +1,19 @@
 //! Maps declared types to form controls, and formats and parses their values.
 
-use conclave_blueprint::Value as PlanValue;
 use conclave_model::stored::Declaration;
 use serde_json::Value;
+
+use crate::value_text::{Syntax, is_call};
 
 /// The control and value format of a form field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FieldKind {
-    Text,
-    /// A multi-line string.
-    Multiline,
+    /// A text area that starts with one row, and keeps the line breaks of pasted text.
+    Text(Syntax),
+    /// A text area for a longer string.
+    Multiline(Syntax),
+    /// A single line that is stored as it is.
+    Line,
     Integer,
     Number,
     Checkbox,
@@ -23,11 +27,10 @@ pub(super) enum FieldKind {
     Password,
 }
 
-/// Maximum length of JSON that is shown on one line.
-const MAX_INLINE_JSON_LEN: usize = 72;
-
 /// Pseudo-types for the console's own forms, which blueprints cannot declare.
 pub(crate) const PASSWORD: &str = "(password)";
+pub(crate) const LINE: &str = "(line)";
+pub(crate) const LINES: &str = "(lines)";
 pub(crate) const USER: &str = "(user)";
 pub(crate) const TENANT: &str = "(tenant)";
 pub(crate) const GROUP: &str = "(group)";
@@ -44,15 +47,6 @@ pub(super) fn choices(schema: &Declaration) -> Vec<Value> {
         .unwrap_or_default()
 }
 
-/// Formats a value for display, without quotes around strings.
-pub(super) fn display_value(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    }
-}
-
 /// Describes the constraints for the user.
 pub(super) fn describe_constraints(schema: &Declaration, kind: FieldKind) -> String {
     let mut sentences = Vec::new();
@@ -62,7 +56,11 @@ pub(super) fn describe_constraints(schema: &Declaration, kind: FieldKind) -> Str
         " characters"
     };
     if let [low, high] = schema.constraint("in_range").as_array().map_or(&[][..], Vec::as_slice) {
-        sentences.push(format!("Range: {} to {}.", display_value(low), display_value(high)));
+        sentences.push(format!(
+            "Range: {} to {}.",
+            Syntax::Literal.print(low),
+            Syntax::Literal.print(high)
+        ));
     }
     for (name, phrase, unit) in [
         ("greater_than", "Greater than", ""),
@@ -76,7 +74,7 @@ pub(super) fn describe_constraints(schema: &Declaration, kind: FieldKind) -> Str
     ] {
         let argument = schema.constraint(name);
         if !argument.is_null() {
-            sentences.push(format!("{phrase} {}{unit}.", display_value(argument)));
+            sentences.push(format!("{phrase} {}{unit}.", Syntax::Literal.print(argument)));
         }
     }
     if kind == FieldKind::Structured {
@@ -96,37 +94,54 @@ pub(super) fn rows(schema: &Declaration, value: &str) -> u64 {
 impl FieldKind {
     pub(super) fn from_schema(schema: &Declaration) -> Self {
         let default = schema.default_or_null();
-        let declared = schema.type_name.as_str();
-        if !schema.constraint("valid_values").is_null() {
-            return if declared == "list" {
-                Self::Structured
-            } else {
-                Self::Choice
-            };
-        }
-        match declared {
-            // The default may be an intrinsic function call, such as `get_secret`.
-            _ if default.is_object() => Self::Structured,
+        let kind = Self::of_type(schema);
+        // A control must be able to show its default, which may be a function call or have another type.
+        let can_show_default = match kind {
+            _ if default.is_null() => true,
+            Self::Integer => default.is_i64() || default.is_u64(),
+            Self::Number => default.is_number(),
+            Self::Choice => choices(schema).contains(default),
+            Self::ResourceName => default.is_string() && !kind.format_value(default).contains('\n'),
+            _ => kind.syntax().parse(&kind.format_value(default)).as_ref() == Ok(default),
+        };
+        if can_show_default { kind } else { Self::Structured }
+    }
+
+    fn of_type(schema: &Declaration) -> Self {
+        let default = schema.default_or_null();
+        match schema.type_name.as_str() {
+            "list" => Self::Structured,
+            _ if !schema.constraint("valid_values").is_null() => Self::Choice,
             PASSWORD => Self::Password,
+            LINE => Self::Line,
+            LINES => Self::Multiline(Syntax::Literal),
             "integer" => Self::Integer,
             "float" => Self::Number,
-            // An untyped field takes the type of its default.
-            "" if default.is_i64() => Self::Integer,
-            "" if default.is_number() => Self::Number,
             "boolean" | "" if default.is_boolean() => Self::Checkbox,
             "boolean" => Self::Choice,
-            "textarea" => Self::Multiline,
-            "string" | "regex" | "" if default.as_str().is_some_and(|text| text.contains('\n')) => Self::Multiline,
-            "string" | "regex" => Self::Text,
-            "" if default.is_null() || default.is_string() => Self::Text,
+            "textarea" => Self::Multiline(Syntax::Text),
+            "string" | "regex" => Self::Text(Syntax::Text),
+            "" if default.is_array() || default.is_object() && !is_call(default) => Self::Structured,
+            "" => Self::Text(Syntax::Untyped),
             USER | TENANT | GROUP | "deployment_id" | "blueprint_id" | "secret_key" | "capability_value"
             | "scaling_group" | "node_id" | "node_type" | "node_instance" | "operation_name" => Self::ResourceName,
             _ => Self::Structured,
         }
     }
 
+    pub(super) fn syntax(self) -> Syntax {
+        match self {
+            Self::Text(syntax) | Self::Multiline(syntax) => syntax,
+            Self::Line | Self::Password => Syntax::Literal,
+            Self::ResourceName => Syntax::Text,
+            Self::Choice => Syntax::Untyped,
+            Self::Integer | Self::Number | Self::Checkbox | Self::Structured => Syntax::Structured,
+        }
+    }
+
+    /// Returns whether the user can enter the empty string by clearing the field.
     pub(super) fn is_text(self) -> bool {
-        matches!(self, Self::Text | Self::Multiline)
+        self != Self::Choice && self.syntax().has_bare_strings()
     }
 
     pub(super) fn is_name(self) -> bool {
@@ -150,88 +165,46 @@ impl FieldKind {
         }
     }
 
-    /// Formats a value for the form field.
+    /// Formats a value for the form field. An empty field stands for null.
     pub(super) fn format_value(self, value: &Value) -> String {
         match value {
-            Value::Object(_) | Value::Array(_) => {
-                let line = value.to_string();
-                if line.len() <= MAX_INLINE_JSON_LEN {
-                    line
-                } else {
-                    serde_json::to_string_pretty(value).unwrap_or_default()
-                }
-            }
-            Value::String(text) if self == Self::Structured => Value::from(text.as_str()).to_string(),
-            other => display_value(other),
+            Value::Null => String::new(),
+            _ if self == Self::Choice => choice_text(value),
+            _ => self.syntax().print(value),
         }
     }
 
     /// Parses the content of a form field.
     pub(super) fn parse(self, schema: &Declaration, input: &str) -> Result<Value, String> {
-        match self {
-            Self::Text | Self::Multiline | Self::ResourceName | Self::Password => Ok(input.into()),
+        let number = || input.trim().parse::<serde_json::Number>().ok();
+        let (value, advice) = match self {
             Self::Integer => {
-                let number = input
-                    .trim()
-                    .parse::<serde_json::Number>()
-                    .ok()
-                    .filter(|number| !number.is_f64());
-                number.map(Value::Number).ok_or_else(|| "Enter an integer.".to_owned())
+                let integer = number().filter(|number| !number.is_f64());
+                (integer.map(Value::Number), "Enter an integer.")
             }
-            Self::Number => {
-                let number = input.trim().parse::<serde_json::Number>();
-                number.map(Value::Number).map_err(|_| "Enter a number.".to_owned())
-            }
-            Self::Checkbox => Ok(Value::Bool(input == "true")),
+            Self::Number => (number().map(Value::Number), "Enter a number."),
             Self::Choice => {
-                let found = choices(schema)
-                    .into_iter()
-                    .find(|choice| display_value(choice) == input);
-                found.ok_or_else(|| "Select one of the options.".to_owned())
+                let mut choices = choices(schema).into_iter();
+                let found = choices.find(|choice| choice_text(choice) == input);
+                (found, "Select one of the options.")
             }
-            Self::Structured => {
-                let value = parse_structured(input)?;
-                match schema.type_name.as_str() {
-                    "list" if !value.is_array() => Err("Enter a list.".to_owned()),
-                    "dict" if !value.is_object() => Err("Enter a dictionary of keys and values.".to_owned()),
-                    _ => Ok(value),
-                }
-            }
-        }
+            _ => match (self.syntax().parse(input)?, schema.type_name.as_str()) {
+                (value, _) if is_call(&value) => return Ok(value),
+                (value, "list") if !value.is_array() => (None, "Enter a list."),
+                (value, "dict") if !value.is_object() => (None, "Enter a dictionary of keys and values."),
+                (value, _) => return Ok(value),
+            },
+        };
+        value.ok_or_else(|| advice.to_owned())
     }
 }
 
-const MAX_YAML_GROWTH: usize = 200;
-
-/// Parses JSON or YAML.
-pub(crate) fn parse_structured(input: &str) -> Result<Value, String> {
-    if let Ok(value) = serde_json::from_str(input) {
-        return Ok(value);
-    }
-    let node = conclave_yaml::parse(input, &conclave_yaml::Limits::default());
-    let node = node.map_err(|error| format!("Line {}: {}", error.position.line, error.message))?;
-    let value = PlanValue::from(&node);
-    // An alias repeats a value. A form can have many fields, so each may grow only in proportion to its text.
-    let budget = conclave_blueprint::MemoryBudget::for_plan("The value");
-    budget.charge_value(&value).map_err(|error| error.message)?;
-    if budget.used() > MAX_YAML_GROWTH * (input.len() + 1) {
-        return Err(format!(
-            "The aliases exceed the limit of {MAX_YAML_GROWTH} bytes of memory for each character"
-        ));
-    }
-    Ok(value.to_json())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn yaml_aliases_have_a_memory_limit() {
-        let value = "x".repeat(10_000);
-        let with_aliases = |count: usize| format!("[&a {value}{}]", ", *a".repeat(count));
-        assert_eq!(parse_structured(&with_aliases(10)).unwrap()[10], value);
-        let error = parse_structured(&with_aliases(400)).unwrap_err();
-        assert!(error.contains("limit of 200 bytes of memory"), "{error}");
+/// Returns the text of an option. An empty one means that nothing is selected, and an option has only one line.
+pub(super) fn choice_text(value: &Value) -> String {
+    let text = Syntax::Untyped.print(value);
+    if text.is_empty() || text.contains('\n') {
+        value.to_string()
+    } else {
+        text
     }
 }

@@ -3,13 +3,20 @@
 use conclave_model::stored::Declaration;
 use serde_json::Value;
 
+use crate::pages::inputs::{LINE, LINES};
+
 pub(super) struct FormField {
     pub(super) name: &'static str,
     pub(super) declaration: Declaration,
 }
 
-/// Returns a required field.
+/// Returns a required field. Its text is stored as it is, because only blueprints have functions.
 pub(super) fn field(name: &'static str, type_name: &str, label: &str) -> FormField {
+    let type_name = match type_name {
+        "string" => LINE,
+        "textarea" => LINES,
+        other => other,
+    };
     let declaration = Declaration {
         type_name: type_name.to_owned(),
         display_label: label.to_owned(),

@@ -18,6 +18,7 @@ use crate::api::{ApiRequest, encode, resource_path};
 use crate::formatting::{capitalize, pluralize, render_time};
 use crate::layout::Tab;
 use crate::status_icons::StatusIcon;
+use crate::value_text::Syntax;
 
 pub(super) static PAGES: &[&dyn ResourcePage] = &[&PLUGINS, &SECRETS, &SITES, &SCHEDULES, &GROUPS];
 
@@ -80,14 +81,24 @@ static SECRETS: ResourceType<Secret> = ResourceType {
                 json!({"value": values.value, "is_hidden_value": values.is_hidden_value}),
             )]
         }),
-        form("Change value", Permission::SecretUpdate, secret_fields, |values| {
-            let values: SecretValues<'_> = stored::read(values);
-            vec![(
-                Method::PATCH,
-                resource_path("secrets", values.key),
-                json!({"value": values.value}),
-            )]
-        })
+        form(
+            "Change value",
+            Permission::SecretUpdate,
+            changed_secret_fields,
+            |values| {
+                let values: SecretValues<'_> = stored::read(values);
+                // The secret's schema rejects a text that does not parse.
+                let structured = Syntax::Structured
+                    .parse(values.value)
+                    .ok()
+                    .filter(|_| values.is_structured);
+                vec![(
+                    Method::PATCH,
+                    resource_path("secrets", values.key),
+                    json!({"value": structured.unwrap_or_else(|| values.value.into())}),
+                )]
+            },
+        )
         .for_row(),
     ],
     actions: &[
@@ -188,8 +199,10 @@ static SCHEDULES: ResourceType<Schedule> = ResourceType {
             let values: ScheduleValues<'_> = stored::read(values);
             let body = json!({
                 "workflow_id": values.workflow_id,
+                "parameters": values.parameters,
                 "since": values.since,
                 "recurrence": values.recurrence,
+                "count": values.recurrence.is_none().then_some(1),
             });
             vec![(Method::PUT, schedule_path(values.id, values.deployment_id), body)]
         },
@@ -253,10 +266,18 @@ struct SecretValues<'a> {
     key: &'a str,
     value: &'a str,
     is_hidden_value: bool,
+    is_structured: bool,
 }
 
 fn secret_fields() -> Vec<FormField> {
     vec![field("key", "string", "Name"), field("value", "textarea", "Value")]
+}
+
+fn changed_secret_fields() -> Vec<FormField> {
+    let label = "Read the value as YAML or JSON, for a secret that is a list, dictionary, number or boolean";
+    let mut fields = secret_fields();
+    fields.push(field("is_structured", "boolean", label).with_default(false));
+    fields
 }
 
 fn new_secret_fields() -> Vec<FormField> {
@@ -291,6 +312,7 @@ struct ScheduleValues<'a> {
     id: &'a str,
     deployment_id: &'a str,
     workflow_id: &'a str,
+    parameters: Value,
     since: &'a str,
     recurrence: Option<&'a str>,
 }
@@ -301,6 +323,9 @@ fn schedule_fields() -> Vec<FormField> {
         field("deployment_id", "deployment_id", "Deployment"),
         field("workflow_id", "string", "Workflow")
             .with_hint("It runs without a confirmation, even if it deletes instances, as uninstall does."),
+        field("parameters", "dict", "Parameters")
+            .optional()
+            .with_hint("For example, {scalable_entity_name: web, delta: 1}."),
         field("since", "string", "Start time").with_hint("For example, 2027-01-31 22:00 (UTC) or +2h"),
         field("recurrence", "string", "Repeat every")
             .optional()

@@ -1,4 +1,4 @@
-//! The table of the differences that an update makes to the inputs and to the plan.
+//! The differences that an update makes to the inputs and to the plan.
 
 use std::collections::BTreeSet;
 
@@ -9,9 +9,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Preview;
-use crate::components::render_value;
+use super::line_diff::render_line_diff;
+use crate::value_text::Syntax;
 
-/// A row of the table. A value is null if it does not exist.
+/// A changed value. It is null if it does not exist.
 struct Change {
     action: StepAction,
     name: String,
@@ -19,7 +20,7 @@ struct Change {
     new: Value,
 }
 
-/// The sections of a plan whose values the table shows.
+/// The sections of a plan whose values are compared.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Sections {
@@ -73,23 +74,32 @@ pub(super) fn render_changes(preview: &Preview, deployment: &Deployment) -> Mark
             h2 #changes-title { "Changes (" (changes.len()) ")" }
             span.dim { (update.old_blueprint_id) " → " (update.new_blueprint_id) }
         }
-        div.scroll tabindex="0" role="group" aria-label="Changes" { table {
-            thead { tr { th { "Change" } th { "Name" } th { "Current" } th { "New" } } }
-            tbody { @for change in &changes { tr {
-                td.nowrap {
-                    @match change.action {
-                        StepAction::Add => span.run { "+ Added" },
-                        StepAction::Remove => span.ill { "− Removed" },
-                        StepAction::Modify => "Modified",
-                    }
-                }
-                td.name { (change.name) }
-                @for value in [&change.old, &change.new] {
-                    td.name { @if value.is_null() { span.dim { "–" } } @else { (render_value(value)) } }
-                }
-            } } }
-        } }
+        @for change in &changes {
+            h3 {
+                code { (change.name) } " "
+                span.dim { @match change.action {
+                    StepAction::Add => "added",
+                    StepAction::Remove => "removed",
+                    StepAction::Modify => "modified",
+                } }
+            }
+            (render_line_diff(&change.name, &lines_of(&change.old), &lines_of(&change.new)))
+        }
     } }
+}
+
+/// Prints a value with each item of a list or dictionary on its own line.
+fn lines_of(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(_) => format!("{}\n", Syntax::Untyped.print(value)),
+        _ => {
+            // The database and a request order the keys differently.
+            let mut sorted = value.clone();
+            sorted.sort_all_objects();
+            format!("{sorted:#}\n")
+        }
+    }
 }
 
 fn short_operation_name(change: &Change) -> Option<String> {

@@ -1,0 +1,76 @@
+//! The changes that the user of an update has skipped. They stay in the instances' system properties until a later
+//! update applies them, or the instance is uninstalled.
+
+use std::collections::BTreeMap;
+use std::ops::Not;
+
+use serde::{Deserialize, Serialize};
+
+use super::update_selection::PhasePlanner;
+use super::{Link, Program, UpdateDiff, is_set};
+use crate::topology::Topology;
+
+/// The pending changes of one instance. The store knows the names of these fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PendingChanges {
+    /// The instance was added, but not installed.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub pending_install: bool,
+    /// The instance runs with earlier properties, operations or inputs.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub pending_reinstall: bool,
+    /// These relationships were added, but not established.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pending_relationships: Vec<Link>,
+}
+
+impl UpdateDiff {
+    /// Adds the changes that earlier updates have skipped. The topology is that during the update.
+    pub fn add_pending_changes(&mut self, topology: &Topology) {
+        let is_kept = |removed: &std::collections::BTreeSet<String>, id: &str| {
+            topology.state_of(id) == "started" && !removed.contains(id)
+        };
+        for id in topology.instance_ids() {
+            // API clients can store anything in the system properties.
+            let pending = PendingChanges::deserialize(topology.check_results(id)).unwrap_or_default();
+            if pending.pending_install && topology.state_of(id) == "uninitialized" && !self.removed.contains(id) {
+                self.added.insert(id.to_owned());
+            }
+            if !is_kept(&self.removed, id) {
+                continue;
+            }
+            if pending.pending_reinstall {
+                self.changed.insert(id.to_owned());
+            }
+            for link in pending.pending_relationships {
+                // A relationship that was never established needs no unlinking.
+                let is_withdrawn = self.reduced.remove(&link);
+                if !is_withdrawn && is_kept(&self.removed, &link.target) {
+                    self.extended.insert(link);
+                }
+            }
+        }
+    }
+}
+
+impl Program {
+    /// Returns the changes that this update leaves pending if it succeeds, by instance.
+    pub fn pending_changes(&self, topology: &Topology, difference: &UpdateDiff) -> BTreeMap<String, PendingChanges> {
+        let parameters = &self.call.parameters;
+        let mut pending = BTreeMap::<String, PendingChanges>::new();
+        for id in PhasePlanner::new(parameters, &[], difference).left_unchanged(topology) {
+            pending.entry(id.to_owned()).or_default().pending_reinstall = true;
+        }
+        if is_set(parameters, "skip_install") {
+            for id in &difference.added {
+                pending.entry(id.clone()).or_default().pending_install = true;
+            }
+            for link in &difference.extended {
+                let source = pending.entry(link.source.clone()).or_default();
+                source.pending_relationships.push(link.clone());
+            }
+        }
+        pending
+    }
+}
