@@ -12,5 +12,14 @@ print(json.dumps({
     'subnets': [one['CidrBlock'] for one in ec2.describe_subnets()['Subnets'] if not one['DefaultForAz']],
     'firewalls': [one['GroupName'] for one in ec2.describe_security_groups()['SecurityGroups'] if one['GroupName'] != 'default'],
     'machines': [one['State']['Name'] for one in machines if one['State']['Name'] != 'terminated'],
+    'attached_interfaces': sum(
+        bool(one.get('Description') and one.get('Attachment'))
+        for one in ec2.describe_network_interfaces()['NetworkInterfaces']
+    ),
+    'ranges': [
+        allowed['CidrIp']
+        for one in ec2.describe_security_groups()['SecurityGroups'] if one['GroupName'] != 'default'
+        for rule in one['IpPermissions'] for allowed in rule['IpRanges']
+    ],
     'buckets': [one['Name'] for one in s3.list_buckets()['Buckets']],
 }))

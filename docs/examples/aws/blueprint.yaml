@@ -70,6 +70,18 @@ node_templates:
       - type: cloudify.relationships.contained_in
         target: firewall
 
+  interface:
+    type: cloudify.nodes.aws.ec2.Interface
+    properties:
+      client_config: *client_config
+      resource_config:
+        Description: The machine's network interface
+    relationships:
+      - type: cloudify.relationships.depends_on
+        target: subnet
+      - type: cloudify.relationships.depends_on
+        target: firewall
+
   machine:
     type: cloudify.nodes.aws.ec2.Instances
     properties:
@@ -80,9 +92,7 @@ node_templates:
         InstanceType: { get_input: machine_type }
     relationships:
       - type: cloudify.relationships.depends_on
-        target: subnet
-      - type: cloudify.relationships.depends_on
-        target: firewall
+        target: interface
 
   files:
     type: cloudify.nodes.aws.s3.Bucket

@@ -66,15 +66,16 @@ impl MockAws {
 }
 
 /// Returns the resources that the example blueprint creates.
-fn expected_resources(bucket: &str) -> Value {
+fn expected_resources(bucket: &str, range: &str) -> Value {
     json!({
         "networks": ["10.20.0.0/16"], "subnets": ["10.20.1.0/24"], "firewalls": ["web"], "machines": ["running"],
-        "buckets": [bucket],
+        "buckets": [bucket], "attached_interfaces": 1, "ranges": [range],
     })
 }
 
 fn no_resources() -> Value {
-    json!({"networks": [], "subnets": [], "firewalls": [], "machines": [], "buckets": []})
+    json!({"networks": [], "subnets": [], "firewalls": [], "machines": [], "buckets": [], "attached_interfaces": 0,
+        "ranges": []})
 }
 
 /// Returns the path of the plugin's `plugin.yaml`. It is a third-party file and is not part of this repository.
@@ -164,12 +165,24 @@ impl Fixture {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs CONCLAVE_CORPUS: `deploy/test --extended`"]
-async fn aws_plugin_creates_and_deletes_resources() {
+async fn aws_plugin_creates_updates_and_deletes_resources() {
     let fixture = Fixture::start().await;
     install(&fixture.cfy, "first");
-    assert_eq!(fixture.aws.resources(), expected_resources("first-files"));
+    assert_eq!(fixture.aws.resources(), expected_resources("first-files", "0.0.0.0/0"));
     let capabilities = ["deployments", "capabilities", "first"];
     fixture.cfy.assert_output(&capabilities, &["10.20.1.", "first-files"]);
+
+    // The rule has a drift check that finds nothing, and no update operation.
+    wait_for_all_executions(&fixture.test, 1).await;
+    let example = std::fs::read_to_string(package_dir().join("../docs/examples/aws/blueprint.yaml")).unwrap();
+    let narrowed = example.replace("0.0.0.0/0", "192.0.2.0/24");
+    fixture.test.api(1).upload("narrowed", &narrowed, &[]).await;
+    let update = ["deployments", "update", "first", "-b", "narrowed"];
+    fixture.cfy.assert_output(&update, &["Successfully updated"]);
+    assert_eq!(
+        fixture.aws.resources(),
+        expected_resources("first-files", "192.0.2.0/24")
+    );
     fixture.uninstall("first", 1).await;
 }
 
@@ -184,7 +197,7 @@ async fn aws_plugin_install_resumes_on_another_manager() {
     let owner = wait_for_owner_mid_install(&fixture.test, "second").await;
     fixture.test.cluster.kill(owner);
     installing.await.unwrap();
-    assert_eq!(fixture.aws.resources(), expected_resources("second-files"));
+    assert_eq!(fixture.aws.resources(), expected_resources("second-files", "0.0.0.0/0"));
     fixture.test.assert_status_matches_loss_of(owner).await;
     fixture.uninstall("second", owner % 3 + 1).await;
 }
