@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
-: "${cache:?}" "${repository:?}" "${portable_dir:?}" "${oldest_glibc:?}"
+: "${cache:?}" "${repository:?}" "${portable_dir:?}" "${oldest_glibc:?}" "${build_options:?}"
 
 suites=(dependencies advisories properties simulations full files api aws integrations backups killed damaged-servers matrix lifetime lifetime-replays patroni consul load agents image install machines rollback upgrades drills latency composition fuzz)
 
