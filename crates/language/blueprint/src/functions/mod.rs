@@ -9,6 +9,7 @@
 mod arguments;
 mod call;
 mod compute;
+mod encoded_forms;
 mod engine;
 mod evaluate;
 mod instance;

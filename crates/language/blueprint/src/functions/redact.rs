@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use super::encoded_forms::{base64_encoded, percent_encoded, shell_word};
 use crate::Text;
 
 /// The replacement for a redacted secret.
@@ -13,6 +14,8 @@ const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// The limits for escaped forms, which multiply the size of a mask. In a longer value, the pieces between the escapes
 /// cover almost everything.
 const MAX_ESCAPED_BYTES: usize = 256;
+/// This limit for Base64 includes private keys with their certificates.
+const MAX_BASE64_BYTES: usize = 16 << 10;
 const MAX_PARTS_WITH_ESCAPES: usize = 10_000;
 
 /// Returns the text with these secrets redacted, including the individual values of secrets that are JSON.
@@ -40,11 +43,16 @@ pub fn secret_parts(secrets: &[Text]) -> Vec<String> {
 
 fn collect_parts(secret: &str, parts: &mut BTreeSet<(usize, String)>) {
     parts.insert((secret.len(), secret.to_owned()));
+    if secret.len() <= MAX_BASE64_BYTES && parts.len() < MAX_PARTS_WITH_ESCAPES {
+        parts.extend(base64_encoded(secret).into_iter().map(|form| (form.len(), form)));
+    }
     // The keys of a JSON object are ordinary words, such as `host`.
     if let Ok(json @ (Value::Object(_) | Value::Array(_))) = serde_json::from_str(secret) {
         return collect_json_leaves(&json, parts);
     }
     if secret.len() <= MAX_ESCAPED_BYTES && parts.len() < MAX_PARTS_WITH_ESCAPES {
+        let encoded = percent_encoded(secret).into_iter().chain([shell_word(secret)]);
+        parts.extend(encoded.map(|form| (form.len(), form)));
         // An error often quotes a text that was already escaped, such as a JSON response.
         for once in escaped_forms(secret) {
             parts.extend(escaped_forms(&once).into_iter().map(|twice| (twice.len(), twice)));
@@ -131,6 +139,28 @@ mod tests {
             r#"a\'b\\"c\\\\d\\u00e9&$"#,
         ] {
             assert_eq!(redact_secrets(printed, &secrets), MASK, "{printed}");
+        }
+    }
+
+    #[test]
+    fn encoded_secrets_are_masked_and_other_encoded_text_is_not() {
+        let secrets = [Text::from("p@ss w/rd(1)?>>")];
+        for (printed, expected) in [
+            (
+                "db://app:p%40ss%20w%2Frd%281%29%3F%3E%3E@host",
+                "db://app:********@host",
+            ),
+            ("p%40ss%20w/rd%281%29%3F%3E%3E", MASK),
+            ("p%40ss+w%2frd%281%29%3f%3e%3e", MASK),
+            ("p%40ss%20w%2Frd(1)%3F%3E%3E", MASK),
+            (r"p@ss\ w/rd\(1\)\?\>\>", MASK),
+            ("cEBzcyB3L3JkKDEpPz4+", MASK),
+            ("cEBzcyB3L3JkKDEpPz4-", MASK),
+            ("Basic YTpwQHNzIHcvcmQoMSk/Pj4=", "Basic YTp********4="),
+            ("Basic YWJjOnBAc3Mgdy9yZCgxKT8+Pg==", "Basic YWJjOn********g=="),
+            ("b3RoZXIgdGV4dA== other%20text", "b3RoZXIgdGV4dA== other%20text"),
+        ] {
+            assert_eq!(redact_secrets(printed, &secrets), expected, "{printed}");
         }
     }
 
