@@ -9,6 +9,16 @@ use conclave_types::ExecutionId;
 
 use crate::{AuthError, Permission};
 
+/// The permissions of the routes that start executions.
+const STARTS_EXECUTIONS: [Permission; 6] = [
+    Permission::ExecutionStart,
+    Permission::ExecutionGroupCreate,
+    Permission::ExecutionScheduleCreate,
+    Permission::DeploymentCreate,
+    Permission::DeploymentUpdateCreate,
+    Permission::PluginsUpdateCreate,
+];
+
 /// The authenticated caller of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Principal {
@@ -237,11 +247,17 @@ impl Principal {
         let in_tenant = in_tenant.into_iter().flatten().map(String::as_str);
         match &self.execution {
             None => self.user.roles.iter().map(String::as_str).chain(in_tenant).collect(),
-            // An execution can only act in its own tenant. There it has the `operations` role and the roles of the user
-            // who started it.
+            // An execution can only act in its own tenant. There it has the roles that its user has now, and the role
+            // `operations` for as long as that user could start an execution.
             Some((_, execution_tenant)) if tenant == Some(execution_tenant) => {
                 let admin_role = self.user_is_sys_admin().then_some("manager");
-                ["operations"].into_iter().chain(in_tenant).chain(admin_role).collect()
+                let mut roles = Vec::from_iter(in_tenant.chain(admin_role));
+                let can_start = |role: &str| STARTS_EXECUTIONS.iter().any(|to| self.role_has_permission(role, *to));
+                let system_roles = self.user.roles.iter().map(String::as_str);
+                if roles.iter().copied().chain(system_roles).any(can_start) {
+                    roles.push("operations");
+                }
+                roles
             }
             Some(_) => vec!["default"],
         }
@@ -271,6 +287,22 @@ mod tests {
             tenants: tenants.collect(),
         };
         Principal { user, execution: None }
+    }
+
+    #[test]
+    fn an_execution_loses_the_rights_that_its_user_has_lost() {
+        let tenant = TenantName::from("a");
+        for (roles, may_read, may_write) in [
+            (&["user"][..], true, true),
+            (&["viewer"], true, false),
+            (&[], false, false),
+        ] {
+            let mut execution = principal(5, "default", &[("a", roles)]);
+            execution.execution = Some((ExecutionId(Uuid::nil()), tenant.clone()));
+            let may = |permission| execution.authorize(permission, Some(&tenant)).is_ok();
+            assert_eq!(may(Permission::SecretGet), may_read, "{roles:?}");
+            assert_eq!(may(Permission::DeploymentDelete), may_write, "{roles:?}");
+        }
     }
 
     #[test]
@@ -345,14 +377,14 @@ mod tests {
             (admin_execution.is_sys_admin(), admin_execution.tenants()),
             (false, vec!["a".into()])
         );
-        let viewer_execution = as_execution(principal(5, "default", &[("a", &["viewer"])]));
+        let operator_execution = as_execution(principal(5, "default", &[("a", &["operations"])]));
         assert!(
-            viewer_execution
+            operator_execution
                 .authorize(Permission::NodeInstanceUpdate, Some(&"a".into()))
                 .is_ok()
         );
         assert!(
-            viewer_execution
+            operator_execution
                 .authorize(Permission::SecretCreate, Some(&"a".into()))
                 .is_err()
         );
