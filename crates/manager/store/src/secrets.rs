@@ -310,7 +310,12 @@ impl Store {
     /// [`StoreError::NotFound`] if the secret does not exist.
     pub async fn secret_delete(&self, target: &WritableResource<SecretKey>) -> Result<(), StoreError> {
         let client = self.writer(target).await?;
-        let sql = "DELETE FROM secrets WHERE tenant_name = $1 AND key = $2";
+        // The values that were used before the secret was hidden stay protected.
+        let sql = "WITH hidden AS (SELECT u.username FROM secrets c JOIN users u ON u.id = c.created_by
+                WHERE c.tenant_name = $1 AND c.key = $2 AND c.is_hidden_value),
+            protected AS (UPDATE used_secrets SET owner = hidden.username FROM hidden
+                WHERE secret_tenant = $1 AND secret_key = $2 AND NOT is_protected AND owner = '')
+            DELETE FROM secrets WHERE tenant_name = $1 AND key = $2";
         let deleted = client.write(sql, &[&target.tenant(), &target.id()]).await?;
         match deleted {
             0 => Err(target.not_found()),

@@ -122,12 +122,13 @@ const FILTER: &str = "(NOT $2::boolean OR v.owner IS NOT NULL AND v.owner IS DIS
 const FINGERPRINT: &str = "coalesce(sum(length(v.sealed)), 0)::bigint AS bytes, sha256(convert_to(coalesce(string_agg(
     ROW(v.digest, v.owner, v.secret_tenant, v.secret_key)::text, '' ORDER BY v.digest), ''), 'UTF8')) AS hash";
 
-/// Returns the query for the values of the subject `t`. A value becomes protected when its secret is hidden later.
+/// Returns the query for the values of the subject `t`. A value becomes protected when its secret is hidden later, and
+/// gets that secret's owner when the secret is deleted.
 fn subject_values() -> String {
     format!(
         "SELECT s.digest, s.sealed, s.secret_tenant, s.secret_key, '' AS location_tenant,
             CASE WHEN s.is_protected THEN '{PROTECTED_LOCATION}' ELSE '{ORDINARY_LOCATION}' END AS location_name,
-            CASE WHEN s.is_protected THEN s.owner ELSE (
+            CASE WHEN s.is_protected OR s.owner <> '' THEN s.owner ELSE (
                 SELECT u.username FROM secrets c JOIN users u ON u.id = c.created_by
                 WHERE c.tenant_name = s.secret_tenant AND c.key = s.secret_key AND c.is_hidden_value) END AS owner
         FROM used_secrets s WHERE s.deployment_row_id = t.row_id
@@ -308,6 +309,19 @@ impl Store {
             )
             .await?;
         Ok(())
+    }
+
+    /// Returns whether an output or a capability of a deployment's blueprint names a secret in a call of `get_secret`.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn blueprint_publishes(&self, deployment_row: i64, key: &str) -> Result<bool, StoreError> {
+        // The argument is the key, or a list that begins with it. In lax mode, `[0]` accepts both.
+        let sql = "SELECT FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id
+            WHERE d.row_id = $1 AND jsonb_path_exists(jsonb_build_array(b.plan -> 'outputs', b.plan -> 'capabilities'),
+                'lax $.**.get_secret[0] ? (@ == $key)', jsonb_build_object('key', $2::text))";
+        let rows = self.client().await?.read(sql, &[&deployment_row, &key]).await?;
+        Ok(!rows.is_empty())
     }
 
     /// Returns the stored values of a deployment that may contain unrecorded secrets.
