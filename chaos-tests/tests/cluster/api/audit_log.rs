@@ -112,3 +112,30 @@ async fn audit_entries_say_what_changed() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn audit_entries_name_indirect_changes_and_exports() {
+    let test = TestCluster::standalone().await;
+    let admin = test.api(1);
+    admin.deploy("parent", BLUEPRINT, &[]).await;
+    let child = json!({"blueprint_id": "parent", "labels": [{"csys-obj-parent": "parent"}]});
+    admin.send("PUT /deployments/child", child).await;
+    let group = json!({"blueprint_id": "parent", "new_deployments": [{"id": "member"}]});
+    admin.send("PUT /deployment-groups/all", group).await;
+    admin.send("DELETE /deployments/parent?recursive=true", json!({})).await;
+    admin
+        .send("DELETE /deployment-groups/all?delete_deployments=true", json!({}))
+        .await;
+    admin.get("/secrets/share/export?_passphrase=confidential").await;
+
+    let entries = admin.list("/audit").await;
+    let changes_of = |operation: &str| {
+        let found = entries.iter().filter(|entry| entry["operation"] == operation);
+        Vec::from_iter(found.map(|entry| entry["changes"].clone()))
+    };
+    for deleted in ["child", "member"] {
+        let names_it = |changes: &serde_json::Value| changes["affected"] == json!({"deployments": [deleted]});
+        assert!(changes_of("delete").iter().any(names_it), "{entries:#?}");
+    }
+    assert_eq!(changes_of("export"), [json!({"_passphrase": "(hidden)"})]);
+}

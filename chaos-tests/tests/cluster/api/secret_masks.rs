@@ -408,3 +408,74 @@ async fn events_from_the_broker_are_masked() {
     assert_masked(&admin, "/events", &["published ****", "cause ****"]).await;
     tasks.stop(TIMEOUT).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn inputs_parameters_tokens_and_encodings_show_no_secret() {
+    let test = TestCluster::standalone().await;
+    let admin = test.api(1);
+    let viewer = member(&test, "default_tenant", "viewer").await;
+    let password = json!({"get_secret": "password"});
+    admin
+        .send("PUT /secrets/password", json!({"value": format!("{MARKER} & co")}))
+        .await;
+    admin
+        .send(
+            "PUT /secrets/public",
+            json!({"value": "published", "is_hidden_value": true}),
+        )
+        .await;
+    let outputs = "  given: {value: {concat: [a, {get_input: given}]}}\n  named: {value: {get_secret: public}}\n";
+    admin.upload("app", &format!("{BLUEPRINT}{outputs}"), FILES).await;
+    create_and_run(&admin, "early", shell(STORE, password.clone())).await;
+    admin
+        .send("PATCH /secrets/password", json!({"is_hidden_value": true}))
+        .await;
+
+    admin
+        .send(
+            "PUT /deployments/app",
+            json!({"blueprint_id": "app", "inputs": {"given": password}}),
+        )
+        .await;
+    let shown = viewer.get("/deployments/app/outputs").await["outputs"].take();
+    assert_eq!(
+        (&shown["given"], &shown["named"]),
+        (&json!("a********"), &json!("published"))
+    );
+    assert!(admin.get("/deployments/app/outputs").await.to_string().contains(MARKER));
+
+    let encode = "echo \"token $(ctx execution_token) encoded $(printf %s \"$value\" | base64).\"";
+    admin.run("app", "execute_operation", shell(encode, password)).await;
+    assert_masked(
+        &viewer,
+        "/events?deployment_id=app",
+        &["token ******** encoded ********."],
+    )
+    .await;
+
+    admin
+        .send("PUT /deployments/receiver", json!({"blueprint_id": "app"}))
+        .await;
+    let send = "inputs = {'script_source': '#!/bin/sh', 'value': client.secrets.get('password').value}
+client.executions.start('receiver', 'execute_operation', {'operation': 'test.run', 'operation_kwargs': inputs})";
+    admin.run("app", "execute_operation", python(send)).await;
+    let received = "/executions?deployment_id=receiver&workflow_id=execute_operation";
+    let execution = admin.list(received).await.remove(0);
+    admin.succeed(&execution["id"]).await;
+    assert!(execution["parameters"].to_string().contains(MARKER));
+    let id = execution["id"].as_str().unwrap();
+    for path in [
+        received,
+        &format!("{received}&_include=parameters"),
+        &format!("/executions/{id}"),
+        &format!("/executions/{id}?_include=parameters"),
+        &format!("/operations?execution_id={id}"),
+        "/events?deployment_id=receiver",
+    ] {
+        assert_masked(&viewer, path, &["********"]).await;
+    }
+
+    // This deployment had used the secret before it was hidden.
+    admin.send("DELETE /secrets/password", json!({})).await;
+    assert_eq!(dsn(&viewer, "early").await, "db://********@localhost");
+}

@@ -7,6 +7,7 @@ mod credential;
 mod cron;
 mod event;
 mod execution;
+pub mod execution_token;
 mod feature;
 mod ids;
 mod install_token;

@@ -5,6 +5,7 @@ use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
+use conclave_types::execution_token;
 use rand::Rng;
 use rand::distr::Alphanumeric;
 use ring::{hmac, pbkdf2};
@@ -79,6 +80,13 @@ pub fn new_secret(length: usize) -> String {
         .take(length)
         .map(char::from)
         .collect()
+}
+
+/// Generates the token of an execution, or of one attempt of its operations.
+#[must_use]
+pub fn new_execution_token() -> String {
+    let random = new_secret(execution_token::RANDOM_LENGTH);
+    format!("{}{random}", execution_token::PREFIX)
 }
 
 #[cfg(test)]

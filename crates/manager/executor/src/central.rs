@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use conclave_auth::{new_secret, secret_hash};
+use conclave_auth::{new_execution_token, secret_hash};
 use conclave_operations::{ErrorKind, OperationCall, Outcome};
 use conclave_runtime::{Shutdown, ShutdownTrigger};
 use conclave_store::{StoreError, TaskLease, TaskOffer, retry_on_unavailable};
@@ -129,7 +129,7 @@ impl Attempt {
         let permit = stop
             .run_until(inner.admission.acquire(&self.claim.tenant, self.claim.id))
             .await?;
-        let token = new_secret(32).into();
+        let token = new_execution_token().into();
         Some(self.supervise(is_resumed, requester, Slot { permit, token }, None))
     }
 

@@ -1,6 +1,6 @@
 //! Starts, cancels and resumes executions on a user's request (docs/reference/rest-api.md#executions).
 
-use conclave_auth::{new_secret, secret_hash};
+use conclave_auth::{new_execution_token, secret_hash};
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::functions::{contains_calls, redact_secrets};
 use conclave_model::DeploymentId;
@@ -208,7 +208,7 @@ impl Executor {
         let row = self.store().execution_get(by.tenant_of(&id)?, id).await?;
         if !self
             .store()
-            .execution_resume(by, id, &secret_hash(&new_secret(32)), force)
+            .execution_resume(by, id, &secret_hash(&new_execution_token()), force)
             .await?
         {
             let verb = if force { "force-resume" } else { "resume" };
@@ -247,6 +247,6 @@ pub(crate) fn new_execution(request: StartExecutionRequest, parameters: Map<Stri
         scheduled_for: request.scheduled_for,
         group: None,
         wait_after_fail: request.wait_after_fail,
-        token_hash: secret_hash(&new_secret(32)),
+        token_hash: secret_hash(&new_execution_token()),
     }
 }

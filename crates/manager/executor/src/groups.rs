@@ -1,7 +1,7 @@
 //! Starts, cancels and resumes execution groups, which run one workflow on many deployments.
 
 use conclave_auth::{Permission, Principal};
-use conclave_auth::{new_secret, secret_hash};
+use conclave_auth::{new_execution_token, secret_hash};
 use conclave_blueprint::MemoryBudget;
 use conclave_model::{DeploymentGroupId, DeploymentId, ExecutionGroupId, TenantName};
 use conclave_store::{GroupExecution, NewExecution, NewExecutionGroup, ObjectAuthority, Store, StoreError};
@@ -222,7 +222,7 @@ impl Executor {
         id: ExecutionGroupId,
         force: bool,
     ) -> Result<(), StoreError> {
-        let new_token_hash = || secret_hash(&new_secret(32));
+        let new_token_hash = || secret_hash(&new_execution_token());
         self.store().execution_group_resume(by, id, new_token_hash, force).await
     }
 }

@@ -21,7 +21,7 @@ use crate::central::{LeaseMode, StepLease};
 use crate::data::DeploymentData;
 use crate::events::workflow_event;
 use crate::handle::Executor;
-use crate::mask::ExecutionMask;
+use crate::mask::{ExecutionMask, has_confidential_values};
 use crate::operation::{Attempt, AttemptResult, Receipt};
 use crate::step::DeferredWrites;
 
@@ -241,6 +241,10 @@ impl Run {
     }
 
     async fn advance(&mut self, has_earlier_leases: bool) -> Result<(), StopReason> {
+        // Another execution may have passed a secret, and events and the names of tasks quote the parameters.
+        if has_confidential_values(&self.claim.parameters) {
+            self.retry(|| self.mask.refresh()).await?;
+        }
         let update = match self.claim.workflow.as_str() {
             UPDATE => self.retry(|| self.store().update_for_execution(&self.claim)).await?,
             _ => None,

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use conclave_agent_manager::AgentLifecycleStep;
-use conclave_auth::{new_secret, secret_hash};
+use conclave_auth::{new_execution_token, secret_hash};
 use conclave_store::{
     ExecutionEnd, Masked, NewGraph, NewLease, Progress, StepCommit, StoreError, TaskLease, TaskOffer, Transient,
     retry_on_unavailable,
@@ -95,7 +95,7 @@ impl Run {
             let Some(permit) = inner.admission.try_acquire(&self.claim.tenant, self.claim.id) else {
                 break;
             };
-            let token = new_secret(32);
+            let token = new_execution_token();
             leases.push(NewLease {
                 task: TaskOffer {
                     id: *id,

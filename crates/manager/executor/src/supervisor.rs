@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use conclave_auth::{new_secret, secret_hash};
+use conclave_auth::{new_execution_token, secret_hash};
 use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
 use conclave_runtime::{Backoff, Shutdown, Tasks};
 use conclave_store::{StoreError, StoreNotification, WorkKind};
@@ -180,7 +180,7 @@ impl Executor {
             if self.lock_running().contains_key(&id) || !should_claim(&free, me, live) {
                 continue;
             }
-            let token = new_secret(32);
+            let token = new_execution_token();
             let hash = secret_hash(&token);
             let Some(claim) = self.store().execution_claim(id, epoch, me, &hash).await? else {
                 continue;

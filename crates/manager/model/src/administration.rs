@@ -96,7 +96,7 @@ pub struct AuditEntry {
     pub created_at: String,
     pub creator_name: Username,
     pub execution_id: Option<ExecutionId>,
-    /// `create`, `update` or `delete`.
+    /// `create`, `update`, `delete` or `export`.
     pub operation: String,
     /// The kind of resource.
     pub ref_table: String,

@@ -1,4 +1,4 @@
-//! Writes an audit log record for each request that changes something.
+//! Writes an audit log record for each request that changes something or exports secrets.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::http::Method;
 use axum::response::Response;
 use conclave_model::{AuditSubject, ExecutionId, JsonObject, VisibilityLevel};
-use conclave_services::Session;
+use conclave_services::{AffectedObjects, Session};
 use conclave_store::request_transaction::{self, Outcome};
 use conclave_store::{AuditRecord, Store, StoreError};
 use percent_encoding::percent_decode_str;
@@ -39,7 +39,10 @@ pub(crate) struct Audited;
 
 /// An audit record that is waiting for the response status.
 #[derive(Clone)]
-pub(crate) struct PendingAuditRecord(AuditRecord);
+pub(crate) struct PendingAuditRecord {
+    record: AuditRecord,
+    affected: AffectedObjects,
+}
 
 impl PendingAuditRecord {
     /// Builds the record for a request. Returns `None` for requests that are not audited,
@@ -65,7 +68,7 @@ impl PendingAuditRecord {
             tenant_name: caller.tenant.as_deref().map(str::to_owned),
         };
         let peer = parts.extensions.get::<SocketAddr>()?.ip();
-        Some(Self(AuditRecord {
+        let record = AuditRecord {
             creator: caller.principal.user.username.to_string(),
             execution,
             operation: operation(&parts.method, path),
@@ -75,7 +78,31 @@ impl PendingAuditRecord {
             request: format!("{} {}", parts.method, parts.uri.path()),
             status: 0,
             source: request.state.authenticator.client_address(peer, &parts.headers),
-        }))
+        };
+        Some(Self {
+            record,
+            affected: caller.affected.clone(),
+        })
+    }
+
+    /// Follows the session of a new attempt, because the earlier attempt has changed nothing.
+    pub(crate) fn follow(&mut self, session: &Session) {
+        self.affected = session.affected.clone();
+    }
+
+    /// Adds the objects that the request has changed without naming them.
+    fn add_affected(&mut self) {
+        let mut affected = self.affected.by_kind();
+        for (kind, ids) in &mut affected {
+            let is_subject = |id: &String| *kind == self.record.kind && self.record.identifier.id.as_ref() == Some(id);
+            ids.retain(|id| !is_subject(id) && self.record.changes.values().all(|value| value != id));
+        }
+        affected.retain(|_, ids| !ids.is_empty());
+        if !affected.is_empty() {
+            self.record
+                .changes
+                .insert("affected".into(), serde_json::json!(affected));
+        }
     }
 
     /// Adds the declared fields of a body. The handler rejects a body that should be JSON and is not.
@@ -83,7 +110,7 @@ impl PendingAuditRecord {
         if audit.fields().next().is_some()
             && let Ok(body) = serde_json::from_slice(body)
         {
-            self.0.changes.extend(audit.select(&body));
+            self.record.changes.extend(audit.select(&body));
         }
     }
 
@@ -100,7 +127,7 @@ impl PendingAuditRecord {
         let mut response = self.complete(response).await;
         let store = store.clone();
         // The stream of the audit log would miss a record that commits long after it was written.
-        request_transaction::before_commit(Box::pin(async move { store.audit_add(&self.0).await })).await?;
+        request_transaction::before_commit(Box::pin(async move { store.audit_add(&self.record).await })).await?;
         response.extensions_mut().insert(Audited);
         Ok(response)
     }
@@ -126,21 +153,21 @@ impl PendingAuditRecord {
 
     /// Completes the record from the response, and returns the response unchanged.
     async fn complete(&mut self, response: Response) -> Response {
-        self.0.status = response.status().as_u16();
+        self.record.status = response.status().as_u16();
         let (parts, mut body) = response.into_parts();
         let upload = parts.extensions.get::<UploadedIn>().map(|upload| upload.0);
-        self.0.execution = self.0.execution.or(upload);
+        self.record.execution = self.record.execution.or(upload);
         // Only the response identifies a newly created resource. A body with a known size is already in memory.
-        let needs_body = self.0.identifier.id.is_none() || upload.is_some();
+        let needs_body = self.record.identifier.id.is_none() || upload.is_some();
         if needs_body && parts.status.is_success() && body.size_hint().exact().is_some() {
             match to_bytes(body, usize::MAX).await {
                 Ok(bytes) => {
-                    if self.0.identifier.id.is_none() {
+                    if self.record.identifier.id.is_none() {
                         let created: Value = serde_json::from_slice(&bytes).unwrap_or_default();
                         let name = ID_FIELDS.iter().find_map(|field| created[field].as_str());
-                        self.0.identifier.id = name.map(str::to_owned);
+                        self.record.identifier.id = name.map(str::to_owned);
                     } else if let Ok(UploadedResource { visibility }) = serde_json::from_slice(&bytes) {
-                        self.0
+                        self.record
                             .changes
                             .insert("visibility".into(), serde_json::json!(visibility));
                     }
@@ -149,17 +176,20 @@ impl PendingAuditRecord {
                 Err(error) => body = Body::from_stream(futures::stream::once(async { Err::<Vec<u8>, _>(error) })),
             }
         }
+        if parts.status.is_success() {
+            self.add_affected();
+        }
         Response::from_parts(parts, body)
     }
 
     async fn insert(self, store: &Store) {
-        let why = match tokio::time::timeout(WRITE_TIMEOUT, store.audit_add(&self.0)).await {
+        let why = match tokio::time::timeout(WRITE_TIMEOUT, store.audit_add(&self.record)).await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(error.to_string()),
             Err(_) => Some("timed out waiting for the database".to_owned()),
         };
         if let Some(why) = why {
-            tracing::error!(record = ?self.0, why, "failed to write an audit log record");
+            tracing::error!(record = ?self.record, why, "failed to write an audit log record");
         }
     }
 }
@@ -182,6 +212,7 @@ fn operation(method: &Method, path: &str) -> &'static str {
     match *method {
         // Adding or removing a member updates the tenant or group; it does not create or delete it.
         _ if ["/tenants/users", "/tenants/user-groups", "/user-groups/users"].contains(&path) => "update",
+        Method::GET => "export",
         Method::DELETE => "delete",
         Method::PUT if path.ends_with('}') => "create",
         Method::PUT | Method::POST if !path.contains('{') => "create",

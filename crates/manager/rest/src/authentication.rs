@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::http::Method;
 use axum::http::request::Parts;
 use conclave_model::{List, TenantName};
-use conclave_services::{Error, Result, Session};
+use conclave_services::{AffectedObjects, Error, Result, Session};
 use conclave_store::request_transaction;
 
 use crate::maintenance;
@@ -79,6 +79,7 @@ async fn create_session(parts: &Parts, state: &RestState, access: Access) -> Res
             Access::Permission(permission) => Some(permission),
             Access::Open | Access::Login | Access::Handler(..) => None,
         },
+        affected: AffectedObjects::default(),
         revision: preconditions.revision,
         page_size: preconditions.page_size.unwrap_or(List::<()>::DEFAULT_SIZE),
     };

@@ -417,14 +417,16 @@ async fn serve_admitted(session: Session, mut request: Incoming, permit: Option<
         let mut attempt = move || {
             let mut request = request.with_body(bytes.clone());
             request.session = first_session.take();
+            let mut audit_record = audit_record.clone();
             async move {
                 // A snapshot restore may have interrupted the earlier attempt, or the user may have lost a role.
                 if request.session.is_none() {
                     let session = authenticate(&request.parts, &request.state, route.access).await?;
                     (route.precondition)(&session)?;
+                    audit_record.iter_mut().for_each(|record| record.follow(&session));
                     request.session = Some(session);
                 }
-                route.call_audited(request, audit_record.clone()).await
+                route.call_audited(request, audit_record).await
             }
         };
         match route.is_atomic && route.is_retried {

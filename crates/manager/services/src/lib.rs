@@ -5,6 +5,7 @@
 //! request's content. A request that writes runs in one [`request_transaction`], so a rejected or interrupted request
 //! leaves no rows behind. `cleanup` does the same for files.
 
+mod affected;
 mod agents;
 mod blueprint_parser;
 mod blueprint_upload;
@@ -81,6 +82,7 @@ use conclave_net::{EgressFilter, HttpsClient, TrustedCas};
 use conclave_runtime::{Live, TempWorkDir, spawn_blocking_future};
 use conclave_store::request_transaction;
 
+pub use affected::AffectedObjects;
 pub use cloudify_status::cloudify_status;
 pub use cluster::{BrokerView, ClusterError, ClusterView, Invitation, NodeView, version};
 pub use error::{Error, Result};
@@ -88,7 +90,7 @@ pub use evaluation::NODE_EVALUATION_FIELDS;
 pub use input_references::StoredResources;
 pub use isolated::isolated_jobs;
 pub use labels::ALLOWED_RESERVED_KEYS;
-pub use masking::HasOperationOutput;
+pub use masking::{HasOperationOutput, PARAMETER_MASK_FIELDS};
 pub use plan_cache::PlanCache;
 pub use schedules::with_next_occurrences;
 pub use session::Session;

@@ -2,9 +2,11 @@
 
 use std::collections::HashMap;
 
-use conclave_executor::{ExecutionGroupRequest, PropertyMasks, SecretRecorder};
-use conclave_model::{ChangeEvent, DeploymentId, Modification, NodeInstance, Operation, TenantName};
-use conclave_store::{MaskSubject, StoreError, View};
+use conclave_executor::{ExecutionGroupRequest, PropertyMasks, SecretRecorder, has_confidential_values};
+use conclave_model::{
+    ChangeEvent, DeploymentId, Execution, ExecutionId, Modification, NodeInstance, Operation, TenantName,
+};
+use conclave_store::{JsonText, MaskSubject, StoreError, View};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -74,6 +76,16 @@ impl HasOperationOutput for Operation {
     }
 }
 
+/// The fields that [`Session::mask_listed_parameters`] needs beside `parameters`.
+pub const PARAMETER_MASK_FIELDS: &[&str] = &["id", "tenant_name"];
+
+#[derive(serde::Deserialize)]
+struct ExecutionParameters {
+    id: ExecutionId,
+    tenant_name: TenantName,
+    parameters: Value,
+}
+
 impl Session {
     pub(crate) fn property_masks(&self) -> PropertyMasks<'_> {
         PropertyMasks::new(&self.store, &self.secrets, Some(&self.principal))
@@ -120,6 +132,61 @@ impl Session {
         self.mask_output(&mut objects).await?;
         for (slot, object) in slots.into_iter().zip(objects) {
             *slot = serde_json::to_value(object)?;
+        }
+        Ok(())
+    }
+
+    /// Masks the parameters of executions, which another execution may have computed from secrets.
+    pub(crate) async fn mask_parameters(&self, executions: Vec<(ExecutionId, &TenantName, &mut Value)>) -> Result<()> {
+        let mut to_mask = HashMap::new();
+        for (id, tenant, parameters) in executions {
+            if !self.principal.sees_all_secrets(tenant) && has_confidential_values(parameters) {
+                let values: &mut Vec<_> = to_mask.entry(MaskSubject::Execution(id)).or_default();
+                values.push(parameters);
+            }
+        }
+        Ok(self.property_masks().apply(to_mask).await?)
+    }
+
+    /// Returns an execution with masked parameters.
+    pub(crate) async fn execution_masked(&self, id: ExecutionId) -> Result<Execution> {
+        let mut execution: Execution = self.get(id).await?;
+        let parameters = (id, &execution.owner.tenant_name, &mut execution.parameters);
+        self.mask_parameters(vec![parameters]).await?;
+        Ok(execution)
+    }
+
+    /// Masks the parameters of listed executions, which must have the [`PARAMETER_MASK_FIELDS`]. An execution without
+    /// a secret stays unparsed.
+    pub async fn mask_listed_parameters(&self, executions: &mut [JsonText]) -> Result<()> {
+        if self.principal.is_sys_admin() {
+            return Ok(());
+        }
+        let mut stored: Vec<ExecutionParameters> = Vec::new();
+        for JsonText(text) in &*executions {
+            stored.push(serde_json::from_str(text)?);
+        }
+        let mut masked = Vec::from_iter(stored.iter().map(|execution| execution.parameters.clone()));
+        let pairs = stored.iter().zip(&mut masked);
+        let parameters = pairs.map(|(execution, parameters)| (execution.id, &execution.tenant_name, parameters));
+        self.mask_parameters(parameters.collect()).await?;
+        for (index, parameters) in masked.into_iter().enumerate() {
+            if parameters != stored[index].parameters {
+                let mut object: Value = serde_json::from_str(&executions[index].0)?;
+                object["parameters"] = parameters;
+                executions[index] = JsonText(object.to_string());
+            }
+        }
+        Ok(())
+    }
+
+    /// Masks the parameters of the executions in events of the change stream.
+    pub async fn mask_execution_changes(&self, changes: &mut [(i64, ChangeEvent)]) -> Result<()> {
+        let objects = Vec::from_iter(changes.iter_mut().filter_map(|(_, change)| change.object.as_mut()));
+        let mut texts = Vec::from_iter(objects.iter().map(|object| JsonText(object.to_string())));
+        self.mask_listed_parameters(&mut texts).await?;
+        for (object, JsonText(text)) in objects.into_iter().zip(texts) {
+            *object = serde_json::from_str(&text)?;
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use conclave_store::{
 };
 use serde_json::json;
 
-use crate::{Error, Result, Services};
+use crate::{AffectedObjects, Error, Result, Services};
 
 /// Parameters of built-in workflows that become operation inputs, and parameters that select the code of a script
 /// workflow.
@@ -37,6 +37,7 @@ pub struct Session {
     pub all_tenants: bool,
     /// The permission that the route requires.
     pub permission: Option<Permission>,
+    pub affected: AffectedObjects,
     /// The database revision at the time the request was authenticated.
     pub revision: i64,
     /// The size of a page if the request specifies none.
@@ -133,10 +134,13 @@ impl Session {
     /// existing resource starts with this check.
     pub(crate) async fn modifiable<Id: ObjectId>(&self, id: &Id) -> Result<WritableResource<Id>> {
         let permission = self.route_permission()?;
-        Ok(self
+        let tenant = self.tenant()?;
+        let proof = self
             .principal
-            .authorize_change(&self.store, permission, self.tenant()?, id)
-            .await?)
+            .authorize_change(&self.store, permission, tenant, id)
+            .await?;
+        self.affected.add(id);
+        Ok(proof)
     }
 
     /// Returns the proof that the caller may create the route's kind of object in the request's tenant.

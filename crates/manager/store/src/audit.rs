@@ -19,7 +19,7 @@ pub struct AuditRecord {
     pub creator: String,
     /// The execution that sent the request on the user's behalf, or else that of the upload which the request made.
     pub execution: Option<ExecutionId>,
-    /// `create`, `update` or `delete`.
+    /// `create`, `update`, `delete` or `export`.
     pub operation: &'static str,
     /// Resource type, such as `deployments`.
     pub kind: String,

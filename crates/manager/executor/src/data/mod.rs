@@ -67,8 +67,8 @@ struct EvaluatedCapabilities {
 pub enum Audience {
     /// The manager itself, which must not show the values to a user.
     Manager,
-    /// The reader of outputs or capabilities. A blueprint publishes the secrets that it names there with `get_secret`,
-    /// but runtime properties are masked as they are for [`Self::Caller`].
+    /// The reader of outputs or capabilities. A blueprint publishes the secrets that it names there with `get_secret`.
+    /// Other secrets and runtime properties are masked as they are for [`Self::Caller`].
     Published(Arc<Principal>),
     /// The operations of an execution. The secrets that they receive join their deployment's mask.
     Execution(ExecutionId),
@@ -89,8 +89,8 @@ impl Audience {
 
     fn may_read(&self, secret: &SecretRow) -> bool {
         match self {
-            Self::Manager | Self::Published(_) | Self::Execution(_) => true,
-            Self::Caller(principal) => {
+            Self::Manager | Self::Execution(_) => true,
+            Self::Caller(principal) | Self::Published(principal) => {
                 !secret.is_hidden || principal.execution.is_some() || principal.can_access_protected(secret)
             }
             Self::AnyReader => secret.owner_if_protected().is_none(),
@@ -586,7 +586,7 @@ impl DeploymentData {
     fn secret<'a>(&'a self, row: Option<&'a SecretRow>) -> BoxFuture<'a, Result<LoadedSecret, StoreError>> {
         Box::pin(async move {
             let Some(row) = row else { return Ok(Ok(None)) };
-            if !self.audience.may_read(row) {
+            if !self.audience.may_read(row) && !self.is_published(row).await? {
                 return Ok(Ok(Some(SecretContent {
                     text: MASK.into(),
                     is_json: false,

@@ -4,11 +4,11 @@ use std::sync::atomic::Ordering;
 
 use conclave_blueprint::{BlueprintError, ErrorClass};
 use conclave_model::Username;
-use conclave_store::{MaskSubject, SecretOrigin, StoreError};
+use conclave_store::{MaskSubject, SecretOrigin, SecretRow, StoreError};
 use futures::future::BoxFuture;
 
 use super::cache::EvaluationCache;
-use super::{DataError, DeploymentData};
+use super::{Audience, DataError, DeploymentData};
 use crate::mask::{MaskLoader, SecretRecorder, SecretValue};
 
 /// Limits for the strings that one evaluation computes from secrets. Each of them stays in the deployment's mask.
@@ -18,6 +18,15 @@ const MAX_DERIVED_BYTES: usize = 4 << 20;
 impl DeploymentData {
     pub(super) fn mask_subject(&self) -> MaskSubject {
         MaskSubject::Deployment(self.facts.tenant.clone(), self.facts.id.clone())
+    }
+
+    /// Returns whether the audience reads outputs or capabilities, and the blueprint's author has named the secret there.
+    /// The deployment's own declarations cannot tell, because the values of its inputs are inserted into them.
+    pub(super) async fn is_published(&self, secret: &SecretRow) -> Result<bool, StoreError> {
+        match self.audience {
+            Audience::Published(_) => self.store.blueprint_publishes(self.facts.row_id, &secret.key).await,
+            _ => Ok(false),
+        }
     }
 
     pub(super) fn record_secret(&self, value: SecretValue) -> BoxFuture<'_, Result<(), StoreError>> {

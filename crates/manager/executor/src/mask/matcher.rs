@@ -10,9 +10,10 @@ use aho_corasick::{AhoCorasick, AhoCorasickKind};
 use conclave_blueprint::Text;
 use conclave_blueprint::functions::{MASK, secret_parts};
 use conclave_store::{SecretOrigin, SecretRow};
+use conclave_types::execution_token;
 
 /// Masking shorter values would make a log unreadable, and would protect nothing.
-const MIN_PATTERN_BYTES: usize = 4;
+pub(super) const MIN_PATTERN_BYTES: usize = 4;
 /// A longer value is matched in pieces, which bounds the work at each position of the text.
 const MAX_PATTERN_BYTES: usize = 128;
 const MAX_PATTERNS: usize = 500_000;
@@ -158,9 +159,9 @@ impl Matcher {
     }
 }
 
-/// Replaces each run of adjacent or overlapping matches with one mask.
+/// Replaces each run of adjacent or overlapping matches with one mask. The tokens of executions always match.
 pub(super) fn replace_all(matchers: &[Arc<Matcher>], text: &mut String) {
-    let mut ranges: Vec<Range<usize>> = Vec::new();
+    let mut ranges = Vec::from_iter(execution_token::find_all(text));
     for matcher in matchers {
         if let Some(notice) = matcher.notice {
             return notice.clone_into(text);

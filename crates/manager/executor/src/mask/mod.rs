@@ -63,6 +63,18 @@ pub(crate) fn may_contain_secret(value: &Value) -> bool {
     }
 }
 
+/// Returns whether a value in these parameters is long enough for a mask to match it.
+#[must_use]
+pub fn has_confidential_values(parameters: &Value) -> bool {
+    let mut has_long_text = false;
+    for value in parameters.as_object().into_iter().flat_map(Map::values) {
+        for_each_text(value, &mut |text| {
+            has_long_text |= text.len() >= matcher::MIN_PATTERN_BYTES
+        });
+    }
+    has_long_text
+}
+
 #[expect(clippy::disallowed_methods, reason = "the callers have just applied the mask")]
 fn masked<T>(value: T) -> Masked<T> {
     Masked::unchecked(value)
@@ -113,11 +125,13 @@ impl DeploymentMask {
 
     /// Masks strings, numbers and keys. The entries of an object keep their number and their order.
     pub(crate) fn apply_to_json(&self, value: &mut Value) {
-        if self.matchers.is_empty() {
-            return;
-        }
         match value {
             Value::String(text) => self.apply(text),
+            // Only tokens can match, so numbers and keys are not copied.
+            Value::Number(_) if self.matchers.is_empty() => {}
+            Value::Object(fields) if self.matchers.is_empty() => {
+                fields.values_mut().for_each(|field| self.apply_to_json(field));
+            }
             Value::Number(number) => {
                 // A longer number, such as a timestamp, contains the digits of a secret only by chance.
                 let mut digits = number.to_string();
@@ -239,6 +253,16 @@ mod tests {
             value,
             json!({MASK: [MASK, MASK, 1_747_110_000, 0.0], "******** (2)": 1})
         );
+    }
+
+    #[test]
+    fn every_mask_hides_the_tokens_of_executions() {
+        let token = conclave_auth::new_execution_token();
+        for mask in [DeploymentMask::EMPTY, mask_of(&["other"])] {
+            let mut value = json!({"headers": [format!("Token: {token}, Xtk_name")], "cut": token[..24]});
+            mask.apply_to_json(&mut value);
+            assert_eq!(value, json!({"headers": ["Token: ********, Xtk_name"], "cut": MASK}));
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use conclave_agent_manager::{AgentRoute, unreachable_reason};
 use conclave_agent_protocol::STOP_OPERATION;
 use conclave_attempts::{AgentObservation, AgentStep, AgentTask, TaskState, agent_step};
-use conclave_auth::{new_secret, secret_hash};
+use conclave_auth::{new_execution_token, secret_hash};
 use conclave_operations::{ErrorKind, OperationError, Outcome};
 use conclave_runtime::Backoff;
 use conclave_store::{AgentRow, RemoteTask, StoreError};
@@ -159,7 +159,7 @@ impl Attempt {
             let view = task.as_ref().map(|task| task_view(task, reply.as_ref()));
             match (agent_step(view, blocker.is_some(), observed), route) {
                 (AgentStep::Offer(ttl), Some(route)) => {
-                    let token = new_secret(32);
+                    let token = new_execution_token();
                     let message = self.message(agent, &token).await?.to_string();
                     if self.offer(&agent.queue, &token, false).await?
                         && route.send(&secret_hash(&token), message.into(), ttl).await

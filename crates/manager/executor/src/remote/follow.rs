@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use conclave_attempts::{Admission, LeaseTimes, LeaseWatch, OwnerStep, TaskState, owner_step};
-use conclave_auth::new_secret;
+use conclave_auth::new_execution_token;
 use conclave_operations::Outcome;
 use conclave_runtime::timeout_scale;
 use conclave_store::{StoreError, retry_on_unavailable};
@@ -56,7 +56,8 @@ impl Attempt {
                 let Some(manager) = chosen.filter(|manager| *manager != options.manager_name) else {
                     return Ok(FollowResult::RunLocally { was_started });
                 };
-                self.offer(manager, &new_secret(32), is_resumed || was_started).await?;
+                self.offer(manager, &new_execution_token(), is_resumed || was_started)
+                    .await?;
                 (alive_at, lease) = (Instant::now(), LeaseWatch::default());
                 wait_for_change(self.id, &mut changes, LEASE_POLL_INTERVAL).await;
                 continue;

@@ -8,7 +8,7 @@ mod preview;
 
 use std::collections::HashSet;
 
-use conclave_auth::{new_secret, secret_hash};
+use conclave_auth::{new_execution_token, secret_hash};
 use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, DeploymentId, StartUpdate};
 use conclave_store::WritableResource;
 use conclave_store::{DeploymentRows, NewExecution, NewUpdate, SideEffects, StoreError, TenantUser};
@@ -161,7 +161,7 @@ impl Executor {
             scheduled_for: None,
             group: request.group,
             wait_after_fail: DEFAULT_WAIT_AFTER_FAIL,
-            token_hash: secret_hash(&new_secret(32)),
+            token_hash: secret_hash(&new_execution_token()),
         };
         let execution = (!request.parameters.preview).then_some(&execution);
         self.store().update_create(&new, execution).await?;

@@ -121,6 +121,7 @@ impl Subscription {
             let mut changes = store.changes(*kind, &scope, &positions).await?;
             match permission {
                 Permission::NodeInstanceList => caller.mask_changes::<NodeInstance>(&mut changes).await?,
+                Permission::ExecutionList => caller.mask_execution_changes(&mut changes).await?,
                 Permission::Operations => caller.mask_changes::<Operation>(&mut changes).await?,
                 _ => {}
             }

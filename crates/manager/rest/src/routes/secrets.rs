@@ -33,7 +33,8 @@ pub(super) fn routes() -> Vec<Route> {
         PATCH "/secrets/{key}/set-visibility", SecretUpdate =>
             Session::secret_visibility_set(key: Path, request: Body).audited("visibility private_resource");
         /// Exports secrets with their values. It omits those that are hidden from the caller.
-        GET "/secrets/share/export", SecretExport => export(options: Query, selection: Raw).uncached();
+        GET "/secrets/share/export", SecretExport => export(options: Query, selection: Raw).uncached()
+            .audited("_passphrase:hidden _all_tenants _search visibility");
         /// Imports exported secrets. It reports each invalid one and imports the rest.
         POST "/secrets/share/import", SecretImport =>
             Session::secrets_import(request: SecretBody).body_limit(IMPORT_BYTES_MAX)

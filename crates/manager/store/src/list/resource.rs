@@ -129,6 +129,12 @@ macro_rules! resource {
 }
 
 impl Resource {
+    /// Returns the plural name of this kind of object, such as `deployment_groups`.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        self.view.trim_start_matches("api_")
+    }
+
     resource!(
         /// Blueprints.
         BLUEPRINTS, "Blueprint", "api_blueprints", search "id", order "created_at, id",
