@@ -168,17 +168,38 @@ async fn a_skipped_change_stays_pending_until_an_update_applies_it() {
         );
     }
 
+    // This update installs the pending instance first, and then fails.
+    let broken =
+        "  broken: {type: Resource, relationships: [{type: cloudify.relationships.depends_on, target: extra}]}\n";
+    let failing = [("run.sh", "#!/bin/sh\n[ $(ctx node id) != broken ]")];
+    let blueprint = changed_blueprint().replace("run.sh}", "run.sh, max_retries: 0}") + broken;
+    api.upload("broken", &blueprint, &failing).await;
+    let body = json!({"blueprint_id": "broken", "skip_reinstall": true, "install_first": true});
+    let failed = api.send("POST /deployment-updates/app/update/initiate", body).await;
+    api.finish(&failed["execution_id"]).await;
+    let failed = format!("/executions/{}", failed["execution_id"].as_str().unwrap());
+    assert_eq!(api.get(&failed).await["can_resume"], true);
+
     let started = update(&api, json!({})).await;
     assert_eq!(
         entries(&started, "affected_instances"),
         set(&["add extra", "reinstall rule"])
     );
+    let steps = Vec::from_iter(
+        started["steps"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|step| &step["entity_id"][1]),
+    );
+    assert_eq!(steps, ["extra", "rule"], "cfy shows only the steps");
     assert_eq!(instance(&api, "rule").await["runtime_properties"]["applied"], "new");
     assert_eq!(instance(&api, "extra").await["state"], "started");
     assert_eq!(entries(&update(&api, json!({})).await, "affected_instances"), set(&[]));
 
     // Any other reinstall applies the change too.
     update(&api, json!({"blueprint_id": "app", "skip_reinstall": true})).await;
+    assert_eq!(api.get(&failed).await["can_resume"], false);
     api.run("app", "reinstall", json!({"node_ids": ["rule"]})).await;
     assert_eq!(entries(&update(&api, json!({})).await, "affected_instances"), set(&[]));
 }
@@ -211,6 +232,16 @@ async fn an_update_changes_the_policies_of_a_group() {
         );
         assert_eq!(api.list("/deployments/app/policies").await.len(), policies);
     }
+    let policy = "{type: cloudify.policies.types.threshold, properties: {service: cpu, threshold: {get_input: limit}}}";
+    let limited = with_group(&format!("{{members: [vm], policies: {{busy: {policy}}}}}")) + "inputs: {limit: {}}\n";
+    api.upload("limited", &limited, FILES).await;
+    update(&api, json!({"blueprint_id": "limited", "inputs": {"limit": 80}})).await;
+    let invalid = json!({"inputs": {"limit": "abc"}});
+    let rejection = api
+        .try_send("POST /deployment-updates/app/update/initiate", invalid)
+        .await
+        .unwrap_err();
+    assert!(rejection.contains("threshold"), "{rejection}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -229,4 +260,105 @@ async fn a_failed_install_can_be_resumed_after_an_update() {
         (&health["execution_id"], &health["can_resume"]),
         (&install["id"], &json!(true))
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_heal_does_not_undo_a_failed_uninstall() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    let script = "#!/bin/sh\ncase \"$(ctx node id) $(ctx operation name)\" in db*delete) echo busy >&2; exit 1;; esac";
+    let blueprint = BLUEPRINT.replace("run.sh}", "run.sh, max_retries: 0}");
+    api.deploy("app", &blueprint, &[("run.sh", script)]).await;
+    api.run("app", "install", json!({})).await;
+    let forced = json!({"force_reinstall": true});
+    api.run("app", "uninstall", json!({"node_ids": ["rule"]})).await;
+    api.run("app", "heal", forced.clone()).await;
+
+    api.run_failing("app", "uninstall", json!({}), "busy").await;
+    let scale_out = json!({"scalable_entity_name": "rule", "delta": 1});
+    for (workflow, parameters) in [("heal", forced.clone()), ("scale", scale_out)] {
+        let rejection = preview(&api, workflow, parameters.clone()).await.unwrap_err();
+        assert!(rejection.contains("not installed"), "{rejection}");
+        api.run_failing("app", workflow, parameters, "not installed").await;
+    }
+    api.run("app", "uninstall", json!({"ignore_failure": true})).await;
+    api.run("app", "install", json!({})).await;
+    api.run("app", "heal", forced).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_skipped_relationship_is_established_once_and_never_unlinked_before() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    let related = "rule:
+    type: Resource
+    relationships:
+      - type: cloudify.relationships.depends_on
+        target: extra
+        source_interfaces:
+          cloudify.interfaces.relationship_lifecycle:
+            establish: &link {executor: central_deployment_agent, implementation: link.sh}
+            unlink: *link
+  extra: {type: Resource}";
+    let files = [FILES[0], ("link.sh", "#!/bin/sh\necho \"link $(ctx operation name)\"")];
+    api.deploy("app", BLUEPRINT, FILES).await;
+    api.upload("related", &BLUEPRINT.replace("rule: {type: Resource}", related), &files)
+        .await;
+    api.run("app", "install", json!({})).await;
+    let count = async |operation: &str| {
+        let messages = api
+            .column("/events?deployment_id=app&type=cloudify_log", "message")
+            .await;
+        let expected = format!("link cloudify.interfaces.relationship_lifecycle.{operation}");
+        messages.iter().filter(|message| message.ends_with(&expected)).count()
+    };
+    let skipping = json!({"blueprint_id": "related", "skip_install": true});
+    update(&api, skipping.clone()).await;
+    update(&api, json!({"blueprint_id": "app"})).await;
+    assert_eq!(count("unlink").await, 0);
+
+    update(&api, skipping).await;
+    api.run("app", "install", json!({})).await;
+    update(&api, json!({})).await;
+    update(&api, json!({})).await;
+    assert_eq!(count("establish").await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn previews_and_pending_changes_reach_into_components() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    let parent = |child: &str| {
+        let config = format!("{{blueprint: {{id: {child}, external_resource: true}}, deployment: {{id: child}}}}");
+        format!(
+            "node_templates: {{part: {{type: cloudify.nodes.Component, properties: {{resource_config: {config}}}}}}}"
+        )
+    };
+    let checked = |blueprint: &str| {
+        blueprint
+            .replace("delete: *run", "delete: *run\n        heal: *run")
+            .replace(
+                "node_templates:",
+                "      cloudify.interfaces.validation: {check_status: *run}\nnode_templates:",
+            )
+    };
+    api.upload("old", &checked(BLUEPRINT), FILES).await;
+    api.upload("new", &checked(&changed_blueprint()), FILES).await;
+    api.upload("second", &parent("new"), &[]).await;
+    api.deploy("app", &parent("old"), &[]).await;
+    api.run("app", "install", json!({})).await;
+    let planned = preview(&api, "heal", json!({})).await.unwrap();
+    assert_eq!(
+        entries(&planned, "possibly_affected_instances"),
+        set(&["reinstall db", "reinstall rule"])
+    );
+
+    update(&api, json!({"blueprint_id": "second", "skip_reinstall": true})).await;
+    let applied = async || api.instances("child", "rule").await[0]["runtime_properties"]["applied"].clone();
+    assert_eq!(applied().await, "old");
+    assert_eq!(
+        entries(&update(&api, json!({})).await, "affected_instances"),
+        set(&["reinstall rule"])
+    );
+    assert_eq!(applied().await, "new");
 }

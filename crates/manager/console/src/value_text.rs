@@ -2,6 +2,8 @@
 //!
 //! A string is printed as it is, unless it would then be read as something else. In that case it gets JSON's quotes.
 
+use std::collections::HashSet;
+
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::functions::call;
 use serde_json::Value;
@@ -9,6 +11,8 @@ use serde_json::Value;
 /// Maximum length of JSON that is shown on one line.
 const MAX_INLINE_JSON_LEN: usize = 72;
 const MAX_YAML_GROWTH: usize = 200;
+/// The keys of the objects that stand for the values of YAML which JSON lacks.
+const TAGS: [&str; 4] = ["$date", "$datetime", "$float", "$int"];
 
 /// Decides what text without quotes means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,7 +81,33 @@ fn parse_call(text: &str) -> Option<Value> {
     value.ok().filter(is_call)
 }
 
+/// Parses YAML or JSON, unless that changes the spelling of a value: YAML reads `010` as 8, and `no` as `false`.
 fn parse_structured(input: &str) -> Result<Value, String> {
+    let value = parse_json_or_yaml(input)?;
+    let lowercase = input.to_lowercase();
+    let words = lowercase.split(|character: char| character.is_whitespace() || ",:[]{}\"".contains(character));
+    match find_respelled(&value, &words.collect()) {
+        Some(stored) => Err(format!(
+            "A part of this would be stored as {stored}. Enter it in that way, or put that part in double quotes"
+        )),
+        None => Ok(value),
+    }
+}
+
+/// Returns a number, boolean or date whose spelling is not among the words that the user has entered.
+fn find_respelled<'v>(value: &'v Value, words: &HashSet<&str>) -> Option<&'v Value> {
+    match value {
+        Value::Number(_) | Value::Bool(_) => (!words.contains(value.to_string().as_str())).then_some(value),
+        Value::Object(fields) if TAGS.iter().any(|tag| fields.contains_key(*tag) && !words.contains(tag)) => {
+            Some(value)
+        }
+        Value::Object(fields) => fields.values().find_map(|field| find_respelled(field, words)),
+        Value::Array(items) => items.iter().find_map(|item| find_respelled(item, words)),
+        Value::Null | Value::String(_) => None,
+    }
+}
+
+fn parse_json_or_yaml(input: &str) -> Result<Value, String> {
     if let Ok(value) = serde_json::from_str(input) {
         return Ok(value);
     }
@@ -100,6 +130,24 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_nested_value_is_stored_as_it_is_spelled_or_refused() {
+        for item in [
+            "010",
+            "1.10",
+            "no",
+            "1:30",
+            "2020-01-01",
+            "123456789012345678901234567890",
+        ] {
+            let error = Syntax::Structured.parse(&format!("{{a: [{item}]}}")).unwrap_err();
+            assert!(error.contains("would be stored as"), "{item}: {error}");
+            assert_eq!(Syntax::Structured.parse(&format!("[\"{item}\"]")), Ok(json!([item])));
+        }
+        let accepted = Syntax::Structured.parse("a: [10, -1.5, True, null]\nb: {c: 0}");
+        assert_eq!(accepted, Ok(json!({"a": [10, -1.5, true, null], "b": {"c": 0}})));
+    }
 
     #[test]
     fn text_is_read_as_its_field_suggests() {

@@ -6,11 +6,12 @@ use conclave_store::{
     InstanceChange, InstanceCheckResult, JsonText, Masked, NewGraph, Progress, StoreError, StoredOperation, Transition,
 };
 use conclave_types::{ExecutionStatus, GraphId, OperationState};
-use conclave_workflow::{Graph, Phase, Program, Step, Task, Topology};
+use conclave_workflow::{Graph, Phase, Program, Step, Task, TaskKind, Topology};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::events::task_event;
+use crate::mask::DeploymentMask;
 use crate::run::{RandomIds, Run, StopReason};
 
 /// A larger graph is stored in batches, before its first step.
@@ -40,7 +41,10 @@ impl Run {
             let tasks = stored.operations.into_iter().map(load).collect::<Result<_, _>>()?;
             return Ok((stored.id, Graph { tasks }, stored.failure));
         }
-        let topology = self.topology().await?;
+        let mut topology = self.topology().await?;
+        if program.is_heal() && completed.is_empty() {
+            topology.is_uninstalled = self.retry(|| self.store().is_uninstalled(&self.claim)).await?;
+        }
         let rolls_back = program.rolls_back_on_cancel(completed);
         let program = program.clone();
         let completed = completed.to_vec();
@@ -51,6 +55,8 @@ impl Run {
             Err(error) => return Err(StopReason::Fatal(error.to_string())),
         };
         let id = GraphId(Uuid::now_v7());
+        let mask = self.mask.current();
+        let store = |task: &Task| store(task, &mask);
         if failure.is_none() && graph.tasks.len() <= MAX_DEFERRED_TASKS {
             let tasks = graph.tasks.iter().map(store).collect::<Result<_, _>>()?;
             let name = name.to_owned();
@@ -85,7 +91,11 @@ impl Run {
                     error: change.error.clone(),
                 })
                 .collect(),
-            retries: step.retries.iter().map(store).collect::<Result<_, _>>()?,
+            retries: step
+                .retries
+                .iter()
+                .map(|task| store(task, &mask))
+                .collect::<Result<_, _>>()?,
             instances: step
                 .instances
                 .iter()
@@ -125,10 +135,15 @@ pub(crate) fn unreadable_deployment(error: serde_json::Error) -> StopReason {
     StopReason::Fatal(format!("its deployment cannot be read: {error}"))
 }
 
-fn store(task: &Task) -> Result<StoredOperation, StoreError> {
+fn store(task: &Task, mask: &DeploymentMask) -> Result<StoredOperation, StoreError> {
+    // The name of a milestone is the text of its event, which can quote the workflow's parameters.
+    let name = match task.kind {
+        TaskKind::Milestones { .. } => mask.text(task.kind.name()).to_string(),
+        _ => task.kind.name(),
+    };
     Ok(StoredOperation {
         id: task.id,
-        name: task.kind.name(),
+        name,
         type_name: task.kind.type_name().to_owned(),
         state: task.state,
         dependencies: task.dependencies.clone(),

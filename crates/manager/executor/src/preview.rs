@@ -19,6 +19,8 @@ pub struct PlannedWorkflow {
     pub preview: WorkflowPreview,
     /// Whether the workflow first uninstalls all child deployments.
     pub uninstalls_children: bool,
+    /// The instances that may run `heal` in their child deployments.
+    pub healed_compositions: Vec<String>,
 }
 
 /// What a scaling needs besides the deployment's rows.
@@ -84,6 +86,7 @@ fn plan(
             possibly_affected_instances: grouped(forecast.possible),
         },
         uninstalls_children: forecast.uninstalls_children,
+        healed_compositions: Vec::from_iter(forecast.healed_compositions),
     })
 }
 

@@ -7,7 +7,9 @@ use conclave_workflow::rows::{Node, NodeInstance, null_as_default};
 use serde_json::{Result, Value};
 
 pub(crate) fn stored_topology(rows: &DeploymentRows) -> Result<Topology> {
-    Ok(Topology::new(stored_nodes(rows)?, stored_instances(rows)?))
+    let mut topology = Topology::new(stored_nodes(rows)?, stored_instances(rows)?);
+    topology.is_uninstalled = rows.is_uninstalled;
+    Ok(topology)
 }
 
 pub(crate) fn stored_nodes(rows: &DeploymentRows) -> Result<Vec<Node>> {

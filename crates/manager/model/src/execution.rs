@@ -46,6 +46,9 @@ pub struct ExecutionDetails {
     #[serde(flatten)]
     pub execution: Execution,
     pub waits_for: Vec<Wait>,
+    /// Whether the execution has failed or was cancelled, and no later execution has undone or outdated its work.
+    #[serde(default)]
+    pub can_resume: bool,
 }
 
 /// What keeps an execution from continuing.

@@ -10,8 +10,8 @@ use conclave_blueprint::functions::redact_secrets;
 use conclave_blueprint::{BlueprintError, ErrorClass, MemoryBudget, Plan, Text, Value as PlanValue};
 use conclave_executor::component::{ChildAction, ChildFacts, ChildPlan, parse_or_default};
 use conclave_executor::{
-    Assumptions, Audience, DeploymentData, Executor, PlannedComponent, Preview, ReplayableSuffix, UpdateError,
-    preview_creation,
+    Assumptions, Audience, DeploymentData, Executor, PendingChanges, PlannedComponent, Preview, ReplayableSuffix,
+    UpdateError, preview_creation,
 };
 use conclave_model::{AffectedInstances, Deployment, DeploymentId, ErrorCode, InstanceAction, JsonObject, StartUpdate};
 use conclave_runtime::compute;
@@ -355,6 +355,11 @@ impl TreeWalk<'_> {
             has_client: component.settings.has_client(),
             has_new_blueprint: child.files.id.as_deref() != Some(&*rows.deployment.blueprint_id),
             has_new_secrets: component.has_new_secrets,
+            has_pending_changes: !component.settings.has_client()
+                && rows
+                    .instances
+                    .iter()
+                    .any(|row| PendingChanges::exist_in(&row.system_properties)),
             current_inputs: parse_or_default(&rows.deployment.inputs),
             declared_inputs: settings.inputs.clone(),
             plain_inputs: settings.plain_inputs.clone(),

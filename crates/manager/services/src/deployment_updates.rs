@@ -130,6 +130,7 @@ impl Session {
             return Err(Error::bad_request(format!("reset_inputs: there is no input {name}")));
         }
         self.authorize_policy_changes(&current, plan.plan()).await?;
+        reject_invalid_policy_inputs(plan.plan(), &current.inputs, &plan.inputs)?;
         input_references::check(self, &request.reader, &plan.references).await?;
         let metadata: PlanMetadata = stored::read(plan.plan());
         let labels = Labels::default()
@@ -181,5 +182,26 @@ impl Session {
             side_effects,
             preview,
         })
+    }
+}
+
+/// Rejects new inputs that would deactivate a policy. The upload has validated everything but the inputs.
+fn reject_invalid_policy_inputs(
+    plan: &serde_json::Value,
+    old: &serde_json::Value,
+    new: &serde_json::Value,
+) -> Result<()> {
+    let errors = |inputs| {
+        let policies = conclave_policies::parse_policies(plan, Some(inputs), &Default::default());
+        Vec::from_iter(
+            policies
+                .into_iter()
+                .filter_map(|policy| Some(policy.err()?.to_string())),
+        )
+    };
+    let earlier = errors(old);
+    match errors(new).into_iter().find(|error| !earlier.contains(error)) {
+        Some(error) => Err(Error::bad_request(error)),
+        None => Ok(()),
     }
 }

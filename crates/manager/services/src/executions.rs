@@ -22,8 +22,11 @@ const GROUP_UPDATE_WORKFLOW: &str = "csys_update_deployment";
 
 impl Session {
     pub async fn execution_get(&self, id: ExecutionId) -> Result<ExecutionDetails> {
+        let execution = self.execution_masked(id).await?;
+        let has_stopped = matches!(execution.status, ExecutionStatus::Failed | ExecutionStatus::Cancelled);
         Ok(ExecutionDetails {
-            execution: self.get(id).await?,
+            execution,
+            can_resume: has_stopped && !self.store.execution_is_superseded(id).await?,
             waits_for: self.store.execution_waits_for(id).await?,
         })
     }
@@ -115,7 +118,7 @@ impl Session {
         ControlExecution { action }: ControlExecution,
     ) -> Result<Execution> {
         self.control_one(id, &action).await?;
-        let execution = self.get(id).await?;
+        let execution = self.execution_masked(id).await?;
         self.control_cascade(&execution, &action).await?;
         Ok(execution)
     }

@@ -1,5 +1,7 @@
 //! Previews what a workflow would create, change and delete (docs/reference/executions.md#previews).
 
+use std::collections::BTreeSet;
+
 use conclave_executor::StartExecutionRequest;
 use conclave_model::{
     AffectedInstances, DEFAULT_WAIT_AFTER_FAIL, DeploymentId, InstanceAction, StartExecution, WorkflowPreview,
@@ -35,9 +37,12 @@ impl Session {
         }
         if planned.uninstalls_children {
             for child in self.store.deployment_descendants(self.tenant()?, id).await? {
-                preview.affected_instances.extend(self.uninstall_preview(&child).await?);
+                let planned = self.child_preview(&child, "uninstall").await?;
+                preview.affected_instances.extend(planned.affected_instances);
             }
         }
+        let healed = self.deleted_by_healing(id, &planned.healed_compositions).await?;
+        preview.possibly_affected_instances.extend(healed);
         Ok(preview)
     }
 
@@ -73,11 +78,35 @@ impl Session {
         Ok(found)
     }
 
-    /// Returns what the uninstall of a child deployment deletes.
-    async fn uninstall_preview(&self, child: &DeploymentId) -> Result<Vec<AffectedInstances>> {
+    /// Returns what the heal operations of these components may delete in their deployments, at any depth.
+    async fn deleted_by_healing(&self, id: &DeploymentId, components: &[String]) -> Result<Vec<AffectedInstances>> {
+        let mut found = Vec::new();
+        if components.is_empty() {
+            return Ok(found);
+        }
+        let below = self
+            .store
+            .instances_below(&self.reader()?, id, components, false)
+            .await?;
+        for child in BTreeSet::from_iter(below.into_iter().map(|node| node.deployment)) {
+            match self.child_preview(&child.into(), "heal").await {
+                Ok(planned) => {
+                    found.extend(planned.affected_instances);
+                    found.extend(planned.possibly_affected_instances);
+                }
+                // A heal that is rejected deletes nothing.
+                Err(error) if error.status == 400 => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns what a workflow with its default parameters deletes in a child deployment.
+    async fn child_preview(&self, child: &DeploymentId, workflow: &str) -> Result<WorkflowPreview> {
         let start = StartExecutionRequest {
             deployment: self.affected_deployment(child).await?,
-            workflow: "uninstall".into(),
+            workflow: workflow.into(),
             parameters: serde_json::Map::new(),
             creator: self.user_id(),
             is_dry_run: false,
@@ -87,11 +116,16 @@ impl Session {
             scheduled_for: None,
             wait_after_fail: DEFAULT_WAIT_AFTER_FAIL,
         };
-        let mut groups = self.executor.preview(start).await?.preview.affected_instances;
-        groups.retain(is_destructive);
-        for group in &mut groups {
-            group.deployment_id = Some(child.clone());
+        let mut preview = self.executor.preview(start).await?.preview;
+        for groups in [
+            &mut preview.affected_instances,
+            &mut preview.possibly_affected_instances,
+        ] {
+            groups.retain(is_destructive);
+            for group in groups {
+                group.deployment_id = Some(child.clone());
+            }
         }
-        Ok(groups)
+        Ok(preview)
     }
 }

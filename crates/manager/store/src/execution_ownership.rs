@@ -96,7 +96,20 @@ pub struct DeploymentRows {
     pub deployment: Deployment,
     /// The workflows exactly as the plan declared them, by name.
     pub workflows: Value,
+    /// See [`Store::is_uninstalled`].
+    pub is_uninstalled: bool,
 }
+
+/// SQL for [`Store::is_uninstalled`] of the deployment `d`. It reads no execution if all instances are started.
+const IS_UNINSTALLED: &str = "CASE
+    WHEN (SELECT bool_and(state = 'started') FROM node_instances WHERE deployment_row_id = d.row_id) THEN false
+    ELSE coalesce((SELECT e.workflow_id = 'uninstall' FROM executions e
+        WHERE e.deployment_row_id = d.row_id AND NOT e.is_dry_run
+            AND (e.status = 'terminated' OR e.finished_operations > 0)
+            AND (e.workflow_id IN ('install', 'reinstall') OR e.workflow_id = 'uninstall' AND NOT jsonb_path_exists(
+                jsonb_build_array(e.parameters -> 'node_ids', e.parameters -> 'node_instance_ids',
+                    e.parameters -> 'type_names'), 'lax $[*][*] ? (@ != null)'))
+        ORDER BY e.ended_at DESC LIMIT 1), false) END";
 
 /// An active execution that may be claimed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -349,8 +362,9 @@ impl Store {
     ) -> Result<DeploymentRows, StoreError> {
         let deployment = self.deployment_get(tenant, id).await?;
         let client = self.client().await?;
-        let sql = "SELECT workflows FROM deployments WHERE tenant_name = $1 AND id = $2";
-        let workflows = client.read_opt(sql, &[&tenant, &id]).await?;
+        let sql = format!("SELECT workflows, {IS_UNINSTALLED} FROM deployments d WHERE tenant_name = $1 AND id = $2");
+        let found = client.read_opt(&sql, &[&tenant, &id]).await?;
+        let found = found.ok_or_else(|| StoreError::not_found("Deployment", id))?;
         let sql = "SELECT to_json(n) FROM nodes n JOIN deployments d ON d.row_id = n.deployment_row_id
             WHERE d.tenant_name = $1 AND d.id = $2 AND n.position >= 0 ORDER BY n.position";
         let nodes = client.read(sql, &[&tenant, &id]).await?;
@@ -360,9 +374,21 @@ impl Store {
         Ok(DeploymentRows {
             nodes: nodes.iter().map(decode).collect::<Result<_, _>>()?,
             instances: instances.iter().map(decode).collect::<Result<_, _>>()?,
-            workflows: workflows.ok_or_else(|| StoreError::not_found("Deployment", id))?.get(0),
+            workflows: found.get(0),
+            is_uninstalled: found.get(1),
             deployment,
         })
+    }
+
+    /// Returns whether an uninstall of the whole deployment has begun, and no install has followed it. The states of
+    /// the instances cannot tell, because a failed heal leaves the same ones as a failed uninstall.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn is_uninstalled(&self, claim: &ClaimedExecution) -> Result<bool, StoreError> {
+        let sql = format!("SELECT FROM deployments d WHERE row_id = $1 AND {IS_UNINSTALLED}");
+        let found = self.client().await?.read_opt(&sql, &[&claim.deployment_row_id]).await?;
+        Ok(found.is_some())
     }
 
     /// Returns the input for workflow planning: the nodes of an execution's deployment and its instances. The nodes'

@@ -13,7 +13,7 @@ use crate::deployments::lock_deployment;
 use crate::events::insert_events;
 use crate::execution_states::ENDED;
 use crate::remote_tasks::IS_UNSETTLED;
-use crate::updates::reject_outdated_update;
+use crate::updates::{HAS_OTHER_START, UPDATE_OF_EXECUTION, reject_outdated_update};
 use crate::{Authority, ObjectAuthority, Store, StoreError, WritableResource};
 
 /// The `NOTIFY` channel that wakes the managers.
@@ -152,6 +152,17 @@ impl Store {
         self.resume(by, id, token_hash, reset_started).await
     }
 
+    /// Returns whether a later execution keeps a failed or cancelled one from being resumed.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn execution_is_superseded(&self, id: ExecutionId) -> Result<bool, StoreError> {
+        let sql = format!(
+            "SELECT WHERE EXISTS (SELECT {SUPERSEDING}) OR EXISTS (SELECT {UPDATE_OF_EXECUTION} AND {HAS_OTHER_START})"
+        );
+        Ok(self.client().await?.read_opt(&sql, &[&id.0]).await?.is_some())
+    }
+
     pub(crate) async fn resume(
         &self,
         by: &dyn Authority,
@@ -288,20 +299,24 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
     Ok(())
 }
 
+/// SQL for the later executions that have undone the work of the execution `$1`.
+const SUPERSEDING: &str = "FROM executions e
+    JOIN executions later ON later.deployment_row_id = e.deployment_row_id AND later.created_at > e.created_at
+    WHERE e.id = $1 AND NOT later.is_dry_run AND later.finished_operations > 0 AND (
+        e.workflow_id IN ('install', 'scale', 'heal', 'reinstall')
+            AND later.workflow_id IN ('uninstall', 'reinstall')
+        OR e.workflow_id = 'uninstall' AND later.workflow_id IN ('install', 'reinstall'))";
+
 /// Rejects resuming an execution if a later one has undone its work. It would skip the operations that it had
 /// completed.
 async fn reject_if_superseded(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
-    let sql = "SELECT format('Cannot resume execution %s: the later execution %s (%s) has undone its work. \
+    let sql = format!(
+        "SELECT format('Cannot resume execution %s: the later execution %s (%s) has undone its work. \
             Start %s again instead',
             e.id, later.id, later.workflow_id, e.workflow_id)
-        FROM executions e
-        JOIN executions later ON later.deployment_row_id = e.deployment_row_id AND later.created_at > e.created_at
-        WHERE e.id = $1 AND NOT later.is_dry_run AND later.finished_operations > 0 AND (
-            e.workflow_id IN ('install', 'scale', 'heal', 'reinstall')
-                AND later.workflow_id IN ('uninstall', 'reinstall')
-            OR e.workflow_id = 'uninstall' AND later.workflow_id IN ('install', 'reinstall'))
-        ORDER BY later.created_at LIMIT 1";
-    match transaction.read_opt(sql, &[&id.0]).await? {
+        {SUPERSEDING} ORDER BY later.created_at LIMIT 1"
+    );
+    match transaction.read_opt(&sql, &[&id.0]).await? {
         Some(row) => Err(StoreError::Conflict(row.get(0))),
         None => Ok(()),
     }

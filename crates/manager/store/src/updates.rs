@@ -338,6 +338,12 @@ impl Store {
                 replace_schedules(&transaction, claim).await?;
             } else {
                 roll_back(&transaction, deployment, &before).await?;
+                // An added instance that is still there had been pending, and the rollback has uninstalled it again.
+                let keep_pending = "UPDATE node_instances i SET version = i.version + 1,
+                        system_properties = i.system_properties || '{\"pending_install\": true}'
+                    FROM deployment_updates u
+                    WHERE u.execution_id = $1 AND i.deployment_row_id = $2 AND u.difference -> 'added' ? i.id";
+                execute(&transaction, keep_pending, &[&claim.id.0, &deployment]).await?;
             }
             let state = if is_finished { "successful" } else { "failed" };
             let end =
@@ -349,18 +355,24 @@ impl Store {
     }
 }
 
+/// SQL for the update `u` of the execution `$1`, with its deployment `d` and that deployment's blueprint `b`.
+pub(crate) const UPDATE_OF_EXECUTION: &str = "FROM deployment_updates u JOIN executions e ON e.id = u.execution_id
+    JOIN deployments d ON d.row_id = u.deployment_row_id JOIN blueprints b ON b.row_id = d.blueprint_row_id
+    WHERE u.execution_id = $1";
+/// SQL for whether that update has yet to change its deployment, which no longer is as the update has found it.
+pub(crate) const HAS_OTHER_START: &str =
+    "(u.state IN ('updating', 'failed') AND (b.id <> u.old_blueprint_id OR d.inputs <> u.old_inputs))";
+
 /// Rejects an update that has not started, if it would undo another update that its user has not seen. That is a
 /// resumed update whose deployment has changed, or a queued one that was to keep a blueprint which has been replaced.
 /// An update in a group is checked only when its turn comes, so that the other members can still be resumed.
 pub(crate) async fn reject_outdated_update(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
-    let sql = "SELECT u.id, d.id FROM deployment_updates u
-        JOIN executions e ON e.id = u.execution_id
-        JOIN deployments d ON d.row_id = u.deployment_row_id
-        JOIN blueprints b ON b.row_id = d.blueprint_row_id
-        WHERE u.execution_id = $1 AND u.state = 'updating' AND e.status <> 'queued' AND CASE
-            WHEN e.resume THEN b.id <> u.old_blueprint_id OR d.inputs <> u.old_inputs
-            ELSE b.id <> u.old_blueprint_id AND u.new_blueprint_id = u.old_blueprint_id END";
-    let Some(row) = transaction.read_opt(sql, &[&id.0]).await? else {
+    let sql = format!(
+        "SELECT u.id, d.id {UPDATE_OF_EXECUTION} AND u.state = 'updating' AND e.status <> 'queued' AND CASE
+            WHEN e.resume THEN {HAS_OTHER_START}
+            ELSE b.id <> u.old_blueprint_id AND u.new_blueprint_id = u.old_blueprint_id END"
+    );
+    let Some(row) = transaction.read_opt(&sql, &[&id.0]).await? else {
         return Ok(());
     };
     let update: String = row.get(0);

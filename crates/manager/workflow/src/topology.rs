@@ -21,6 +21,8 @@ pub struct Topology {
     instances: Vec<NodeInstance>,
     /// The index of each instance in `instances`, by ID.
     positions: HashMap<String, usize>,
+    /// Whether an uninstall of the whole deployment has begun since its last install. Only `heal` and `scale` need it.
+    pub is_uninstalled: bool,
 }
 
 /// An instance's relationship, together with its declaration.
@@ -54,6 +56,7 @@ impl Topology {
             nodes,
             instances,
             positions,
+            is_uninstalled: false,
         }
     }
 

@@ -99,7 +99,8 @@ pub struct Step {
 }
 
 impl Step {
-    pub(super) fn new(action: Action, entity_type: EntityType, entity_id: Vec<EntityIdSegment>) -> Self {
+    #[must_use]
+    pub fn new(action: Action, entity_type: EntityType, entity_id: Vec<EntityIdSegment>) -> Self {
         Self {
             action,
             entity_type,

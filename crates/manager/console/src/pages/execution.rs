@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use conclave_auth::Permission;
-use conclave_model::{Execution, ExecutionDetails, ExecutionStatus, Retry, Setting, summarize_error};
+use conclave_model::{DeploymentUpdate, Execution, ExecutionDetails, ExecutionStatus, Retry, Setting, summarize_error};
 use conclave_runtime::clock;
 use jiff::Timestamp;
 use maud::{Markup, html};
+use serde::de::IgnoredAny;
 
 use super::commands::render_commands;
 use super::executions::{progress, render_progress_bar, target_name};
@@ -22,14 +23,14 @@ use crate::status_icons::execution_status;
 use crate::visitor::Visitor;
 
 /// Returns the actions that the execution's status allows, each with its button label.
-fn actions(execution: &Execution) -> &'static [(&'static str, &'static str)] {
+fn actions(details: &ExecutionDetails) -> &'static [(&'static str, &'static str)] {
     use ExecutionStatus::*;
-    match execution.status {
+    match details.execution.status {
         Pending | Started | Queued | Scheduled => &[("cancel", "Cancel execution")],
         Cancelling => &[("force-cancel", "Force cancel"), ("kill", "Kill")],
         ForceCancelling => &[("kill", "Kill")],
-        Failed | Cancelled => &[("resume", "Resume")],
-        KillCancelling | Terminated => &[],
+        Failed | Cancelled if details.can_resume => &[("resume", "Resume")],
+        Failed | Cancelled | KillCancelling | Terminated => &[],
     }
 }
 
@@ -69,7 +70,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let execution = &details.execution;
     let now = clock::now();
     let offered = if permissions.allows(Permission::ExecutionCancel) {
-        actions(execution)
+        actions(&details)
     } else {
         &[]
     };
@@ -80,6 +81,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
             serde_json::json!({"action": action}),
         )
     };
+    let revert_url = revert_url(&visitor, execution, permissions).await?;
     let started = execution.started_at.map_or(now, |at| at.0);
     let ended = execution.ended_at.map_or(now, |at| at.0);
     let managers = Vec::from_iter(
@@ -103,7 +105,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
             }
             @if matches!(offered, [("resume", _)]) {
                 div.row { (super::resume::resume_button(&visitor, execution, true)) }
-            } @else if let Some(url) = revert_url(&visitor, execution, permissions) {
+            } @else if let Some(url) = revert_url {
                 div.row { a.button href=(url) { "Return to the previous version" } }
             } @else if !offered.is_empty() {
                 form.row method="post" {
@@ -175,12 +177,21 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
 }
 
 /// Returns the page that previews an update to the blueprint and inputs from before this update.
-fn revert_url(visitor: &Visitor, execution: &Execution, permissions: &Permissions) -> Option<String> {
+async fn revert_url(
+    visitor: &Visitor,
+    execution: &Execution,
+    permissions: &Permissions,
+) -> Result<Option<String>, ApiError> {
     let is_finished_update = execution.workflow_id == "update" && execution.status == ExecutionStatus::Terminated;
-    let update = execution.parameters["update_id"].as_str()?;
-    let deployment = visitor.resource_url("deployments", execution.deployment_id.as_ref()?);
     let is_offered = is_finished_update && permissions.allows(Permission::DeploymentUpdateCreate);
-    is_offered.then(|| format!("{deployment}/update?revert={}", encode(update)))
+    let Some(id) = execution.parameters["update_id"].as_str().filter(|_| is_offered) else {
+        return Ok(None);
+    };
+    let update: DeploymentUpdate = visitor.api.get(&resource_path("deployment-updates", id), &[]).await?;
+    let query = [("id", update.old_blueprint_id.as_str()), ("_include", "id")];
+    let blueprints = visitor.api.list::<IgnoredAny>("/blueprints", &query).await?;
+    let deployment = visitor.resource_url("deployments", &update.deployment_id);
+    Ok((!blueprints.items.is_empty()).then(|| format!("{deployment}/update?revert={}", encode(id))))
 }
 
 fn describe_retry(retry: &Retry, now: Timestamp) -> String {
@@ -199,7 +210,9 @@ fn describe_retry(retry: &Retry, now: Timestamp) -> String {
 }
 
 fn render_status(details: &ExecutionDetails, now: Timestamp) -> Markup {
-    let ExecutionDetails { execution, waits_for } = details;
+    let ExecutionDetails {
+        execution, waits_for, ..
+    } = details;
     let (icon, caption) = execution_status(execution);
     let cause = execution
         .retry

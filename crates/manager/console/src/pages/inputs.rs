@@ -60,6 +60,11 @@ impl Form {
         Self::new(declared, data_types, |schema| schema.default_or_null().is_null())
     }
 
+    /// Like [`Self::for_inputs`], with the deployment's values as defaults. Those may be `null`.
+    pub(super) fn for_update(declared: Declarations, data_types: &DataTypes) -> Self {
+        Self::new(declared, data_types, |schema| schema.default.is_none())
+    }
+
     /// Builds a form for a workflow's parameters, which are keyed by name. Unlike for inputs, `null` counts as a
     /// default.
     pub(super) fn for_parameters(declared: Declarations) -> Self {

@@ -125,6 +125,8 @@ struct RowAction<T> {
     /// Warning for the confirmation dialog. It is empty if the action needs no confirmation.
     warning: &'static str,
     is_offered: fn(&T) -> bool,
+    /// Returns the resource's ownership if only its creator and administrators may act.
+    reserved_for: fn(&T) -> Option<&Ownership>,
     request: fn(&T) -> ApiRequest,
     reveals: Option<&'static str>,
 }
@@ -140,12 +142,20 @@ const fn action<T>(
         permission,
         warning,
         is_offered: |_| true,
+        reserved_for: |_| None,
         request,
         reveals: None,
     }
 }
 
 impl<T> RowAction<T> {
+    fn is_offered_to(&self, permissions: &Permissions, item: &T) -> bool {
+        let is_creator = |owner: &Ownership| owner.created_by.as_deref() == Some(&*permissions.username);
+        let has_access =
+            (self.reserved_for)(item).is_none_or(is_creator) || permissions.allows(Permission::Administrators);
+        has_access && (self.is_offered)(item)
+    }
+
     const fn offered_if(mut self, is_offered: fn(&T) -> bool) -> Self {
         self.is_offered = is_offered;
         self
@@ -407,7 +417,7 @@ impl<T: DeserializeOwned> ResourceType<T> {
                                         @for spec in forms(true) {
                                             a.button.quiet href={(form_url(spec)) "&" (keys)} { (spec.label) }
                                         }
-                                        @for action in actions().filter(|action| (action.is_offered)(item)) {
+                                        @for action in actions().filter(|action| action.is_offered_to(permissions, item)) {
                                             @if action.warning.is_empty() {
                                                 form method="post" {
                                                     input type="hidden" name="of" value=(keys);

@@ -114,12 +114,11 @@ impl UpdateForm {
         // An input keeps its current or earlier value unless the user changes it.
         let values = earlier.as_ref().map_or(&deployment.inputs, |update| &update.old_inputs);
         for (name, schema) in &mut plan.inputs {
-            if let Some(value) = values.get(name) {
-                schema.default = Some(value.clone());
-            }
+            let declared = schema.default.take().filter(|default| !default.is_null());
+            schema.default = values.get(name).cloned().or(declared);
         }
         let revert = earlier.map(|update| Revert::new(&update, &deployment, plan.inputs.keys()));
-        let mut inputs = Form::for_inputs(plan.inputs, &plan.data_types).sorted();
+        let mut inputs = Form::for_update(plan.inputs, &plan.data_types).sorted();
         inputs.load_suggestions(visitor).await?;
         let mut blueprints = visitor.api.names("/blueprints", "id").await?;
         if !blueprints.contains(&blueprint) {
@@ -177,7 +176,13 @@ impl UpdateForm {
             .iter()
             .chain(&update.possibly_affected_instances)
             .map(|group| (group.action, &group.node_id, group.instance_ids.len(), &group.reason));
-        let fingerprint = blake3::hash(json!([request.2, Vec::from_iter(effect)]).to_string().as_bytes()).to_string();
+        let shown = json!([
+            request.2,
+            update.old_blueprint_id,
+            update.old_inputs,
+            Vec::from_iter(effect)
+        ]);
+        let fingerprint = blake3::hash(shown.to_string().as_bytes()).to_string();
         let nodes = visitor
             .api
             .list(

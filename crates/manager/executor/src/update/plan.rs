@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::UpdateParameters;
 use super::changed_inputs::InputChange;
 use super::components::replaced_instances;
-use super::preview::{Preview, describe_pending, preview_update};
+use super::preview::{Preview, describe_pending, pending_steps, preview_update};
 use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, internal_error};
 use crate::modification::{added_instance_rows, plan_instances, plan_map};
@@ -135,9 +135,12 @@ pub(super) fn build_update_plan(
     let mut end = changes.end(&nodes, rows, &plan)?;
     let program = Program::update(json!(workflow_parameters));
     let mut pending = BTreeMap::new();
+    let mut steps = update.steps.clone();
     // An update of plugins neither applies nor forgets what earlier updates have skipped.
     if workflow_parameters.plugins_update_id.is_none() {
+        let declared = difference.clone();
         difference.add_pending_changes(&topology);
+        steps.extend(pending_steps(&declared, &difference, &topology));
         pending = program.pending_changes(&topology, &difference);
         end.pending = json!(pending);
     }
@@ -173,7 +176,7 @@ pub(super) fn build_update_plan(
             end,
             nodes,
             planned: PlannedChanges {
-                steps: serde_json::to_value(&update.steps).map_err(internal_error)?,
+                steps: serde_json::to_value(steps).map_err(internal_error)?,
                 node_instances: serde_json::to_value(&modification).map_err(internal_error)?,
                 plan: plan_json,
             },

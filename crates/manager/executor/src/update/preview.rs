@@ -1,12 +1,13 @@
 //! Describes the forecast of an update's workflow for its users. This module does no I/O.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use conclave_blueprint::Plan;
 use conclave_blueprint::topology::Instance;
+use conclave_blueprint::update::{Action as StepAction, EntityIdSegment, EntityType, Step};
 use conclave_model::AffectedInstances;
 use conclave_store::DeploymentRows;
-use conclave_workflow::{Action, Change, Forecast, PendingChanges};
+use conclave_workflow::{Action, Change, Forecast, PendingChanges, Topology, UpdateDiff};
 
 use super::components::{PlannedComponent, planned_components};
 use crate::preview::grouped;
@@ -54,6 +55,24 @@ pub(super) fn preview_update(
         components: planned_components(plan, Some(rows), &affected),
         affected,
     }
+}
+
+/// Returns a step for each node that changes only because an earlier update has skipped that. `cfy` derives its whole
+/// preview from the steps.
+pub(super) fn pending_steps(declared: &UpdateDiff, with_pending: &UpdateDiff, topology: &Topology) -> Vec<Step> {
+    let nodes_of = |all: &BTreeSet<String>, known: &BTreeSet<String>| {
+        BTreeSet::from_iter(all.difference(known).map(|id| topology.node_of(id)))
+    };
+    let path = |names: &[&str]| Vec::from_iter(names.iter().map(|name| EntityIdSegment::Name((*name).into())));
+    let mut steps = Vec::new();
+    for node in nodes_of(&with_pending.added, &declared.added) {
+        steps.push(Step::new(StepAction::Add, EntityType::Node, path(&["nodes", node])));
+    }
+    for node in nodes_of(&with_pending.changed, &declared.changed) {
+        let entity = path(&["nodes", node, "pending_reinstall"]);
+        steps.push(Step::new(StepAction::Modify, EntityType::Property, entity));
+    }
+    steps
 }
 
 /// Returns the changes that a later update will make. `node_of` returns an instance's node.

@@ -60,6 +60,8 @@ pub struct ChildFacts {
     pub has_client: bool,
     pub has_new_blueprint: bool,
     pub has_new_secrets: bool,
+    /// Whether an earlier update of the child has skipped a change.
+    pub has_pending_changes: bool,
     pub current_inputs: Map<String, Value>,
     /// The declared inputs, with references in place of private and hidden secrets.
     pub declared_inputs: Map<String, Value>,
@@ -112,7 +114,7 @@ impl ChildPlan {
                 reset_inputs.push(name.clone());
             }
         }
-        let action = if facts.has_new_blueprint || facts.has_new_secrets {
+        let action = if facts.has_new_blueprint || facts.has_new_secrets || facts.has_pending_changes {
             ChildAction::Update
         } else if has_new_input || !reset_inputs.is_empty() {
             ChildAction::UpdateIfInputsDiffer

@@ -4,7 +4,7 @@ use conclave_model::{
     DeleteExecutions, DeletedExecutions, Deployment, ErrorCode, Execution, ExecutionDetails, ExecutionFilters,
     ExecutionGroup, ExecutionId, List, Schedule,
 };
-use conclave_services::{Result, Session, with_next_occurrences};
+use conclave_services::{PARAMETER_MASK_FIELDS, Result, Session, with_next_occurrences};
 
 use crate::list::{Listed, Selection, list};
 use crate::object;
@@ -84,9 +84,9 @@ pub(super) fn routes() -> Vec<Route> {
 /// Clients poll this route, so `waits_for` is not queried if `_include` omits it.
 async fn get(session: &Session, id: ExecutionId, options: GetOptions) -> Result<Rendered<ExecutionDetails>> {
     let include = Include::of::<ExecutionDetails>(options._include.as_deref())?;
-    let json = match include.names("waits_for") {
-        Some(false) => object::stored_fields::<Execution>(session, id, &include).await?,
-        Some(true) | None => include.render(&session.execution_get(id).await?)?,
+    let json = match include.omits(&["waits_for", "can_resume", "parameters"]) {
+        true => object::stored_fields::<Execution>(session, id, &include).await?,
+        false => include.render(&session.execution_get(id).await?)?,
     };
     Ok(Rendered::from_json(json))
 }
@@ -102,7 +102,12 @@ async fn executions(
     if let Some(group) = &filters._group_id {
         selection.require("execution_group_id", &[group]);
     }
-    let page = selection.fetch_included(session).await?;
+    let shows_parameters = !selection.include::<Execution>()?.omits(&["parameters"]);
+    let needed = if shows_parameters { PARAMETER_MASK_FIELDS } else { &[] };
+    let mut page = selection.fetch_included_with(session, needed).await?;
+    if shows_parameters {
+        session.mask_listed_parameters(&mut page.items).await?;
+    }
     // After deleting a deployment, a client polls its executions until the deployment is gone. An empty list therefore
     // returns 404 if the deployment does not exist.
     for id in selection

@@ -37,8 +37,10 @@ pub struct Change {
 pub struct Forecast {
     /// What happens if every check passes and every operation succeeds.
     pub certain: Vec<Change>,
-    /// The further deletions and reinstalls that a drift or a failure can cause.
+    /// The further deletions, reinstalls and creations that a drift or a failure can cause.
     pub possible: Vec<Change>,
+    /// The components and shared resources that may run `heal` in their deployments.
+    pub healed_compositions: BTreeSet<String>,
     pub uninstalls_children: bool,
 }
 
@@ -96,6 +98,7 @@ struct Simulation<'p> {
     topology: Topology,
     completed: Vec<Phase>,
     changes: BTreeMap<String, (Action, &'static str)>,
+    healed_compositions: BTreeSet<String>,
     uninstalls_children: bool,
     checks_drift: bool,
     /// Whether the run had an operation that fails in a scenario with failures.
@@ -122,11 +125,14 @@ impl Program {
         };
         let is_deleted = |(action, _): &(Action, &str)| matches!(action, Action::Delete | Action::Reinstall);
         let mut possible = BTreeMap::new();
+        let mut healed_compositions = expected.healed_compositions.clone();
         for mut adverse in expected.adverse_runs(topology) {
+            healed_compositions.append(&mut adverse.healed_compositions);
             let condition = adverse.scenario.condition(self.kind);
             for (instance, (action, reason)) in std::mem::take(&mut adverse.changes) {
                 let is_certain = expected.changes.get(&instance).is_some_and(is_deleted);
-                if is_deleted(&(action, reason)) && !is_certain {
+                let is_new = action == Action::Create && !expected.changes.contains_key(&instance);
+                if is_new || is_deleted(&(action, reason)) && !is_certain {
                     let is_contained = reason == CONTAINER_IS_REINSTALLED;
                     let condition = if is_contained { OF_CONTAINER } else { condition };
                     possible.entry(instance).or_insert((action, condition));
@@ -137,6 +143,7 @@ impl Program {
         Ok(Forecast {
             certain: list(&expected.changes),
             possible: list(&possible),
+            healed_compositions,
             uninstalls_children: expected.uninstalls_children,
         })
     }
@@ -151,6 +158,7 @@ impl<'p> Simulation<'p> {
             topology: topology.clone(),
             completed: Vec::new(),
             changes: BTreeMap::new(),
+            healed_compositions: BTreeSet::new(),
             uninstalls_children: false,
             checks_drift: false,
             can_fail: false,
@@ -286,6 +294,9 @@ impl<'p> Simulation<'p> {
                     // The failure of a component fails the workflow, and reinstalls nothing.
                     let can_fail = is_repair && !self.topology.is_composition(owner);
                     self.can_fail |= can_fail;
+                    if call.operation == heal::HEAL && self.topology.is_composition(owner) {
+                        self.healed_compositions.insert(owner.to_owned());
+                    }
                     self.store_check_result(call);
                     if can_fail && self.scenario.has_failures {
                         phase.ignored_failures.insert(owner.to_owned());

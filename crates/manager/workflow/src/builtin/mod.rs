@@ -353,6 +353,10 @@ impl Program {
         scale::requested_scaling(&self.call.parameters, topology, groups)
     }
 
+    pub fn is_heal(&self) -> bool {
+        self.kind == Kind::Heal
+    }
+
     pub fn is_scaling(&self) -> bool {
         self.kind == Kind::Scale
     }
@@ -375,10 +379,11 @@ fn is_set(parameters: &Value, name: &str) -> bool {
 }
 
 /// Rejects a workflow that would create resources in a deployment that is not installed. A deployment without instances
-/// counts as installed, so that it can be scaled out.
+/// counts as installed until it is uninstalled, so that it can be scaled out.
 fn require_installed(workflow: &str, topology: &Topology) -> Result<(), PlanError> {
     let mut instances = topology.instance_ids().peekable();
-    if instances.peek().is_none() || instances.any(|id| topology.is_installed(id)) {
+    let has_resources = instances.peek().is_none() || instances.any(|id| topology.is_installed(id));
+    if has_resources && !topology.is_uninstalled {
         return Ok(());
     }
     Err(PlanError::Rejected(format!(

@@ -25,6 +25,13 @@ pub struct PendingChanges {
     pub pending_relationships: Vec<Link>,
 }
 
+impl PendingChanges {
+    /// Returns whether the system properties of an instance name a pending change.
+    pub fn exist_in(system_properties: &serde_json::Value) -> bool {
+        Self::deserialize(system_properties).is_ok_and(|pending| pending != Self::default())
+    }
+}
+
 impl UpdateDiff {
     /// Adds the changes that earlier updates have skipped. The topology is that during the update.
     pub fn add_pending_changes(&mut self, topology: &Topology) {
@@ -34,7 +41,7 @@ impl UpdateDiff {
         for id in topology.instance_ids() {
             // API clients can store anything in the system properties.
             let pending = PendingChanges::deserialize(topology.check_results(id)).unwrap_or_default();
-            if pending.pending_install && topology.state_of(id) == "uninitialized" && !self.removed.contains(id) {
+            if pending.pending_install && !topology.is_installed(id) && !self.removed.contains(id) {
                 self.added.insert(id.to_owned());
             }
             if !is_kept(&self.removed, id) {
@@ -46,7 +53,8 @@ impl UpdateDiff {
             for link in pending.pending_relationships {
                 // A relationship that was never established needs no unlinking.
                 let is_withdrawn = self.reduced.remove(&link);
-                if !is_withdrawn && is_kept(&self.removed, &link.target) {
+                // The install of a target that is still pending establishes the relationship itself.
+                if !is_withdrawn && (self.removed.contains(&link.target) || is_kept(&self.removed, &link.target)) {
                     self.extended.insert(link);
                 }
             }
@@ -66,11 +74,29 @@ impl Program {
             for id in &difference.added {
                 pending.entry(id.clone()).or_default().pending_install = true;
             }
-            for link in &difference.extended {
+            let mut links = difference.extended.clone();
+            links.extend(links_to_added(topology, difference));
+            links.retain(|link| !difference.removed.contains(&link.target));
+            for link in links {
                 let source = pending.entry(link.source.clone()).or_default();
-                source.pending_relationships.push(link.clone());
+                source.pending_relationships.push(link);
             }
         }
         pending
     }
+}
+
+/// Returns the relationships from running instances to added ones. The `install` workflow would not establish them.
+fn links_to_added(topology: &Topology, difference: &UpdateDiff) -> Vec<Link> {
+    let mut links = Vec::new();
+    for source in difference.started.difference(&difference.removed) {
+        let mut relationships = topology.relationships(source);
+        relationships.retain(|relationship| difference.added.contains(relationship.target));
+        links.extend(relationships.iter().map(|relationship| Link {
+            source: source.clone(),
+            target: relationship.target.to_owned(),
+            type_name: relationship.declared.type_name.clone(),
+        }));
+    }
+    links
 }

@@ -237,8 +237,8 @@ impl<'p> PhasePlanner<'p> {
         self.difference.changed.contains(id) || self.difference.with_changed_inputs.contains(id)
     }
 
-    /// Returns whether only a reinstall can apply a changed input, and Cloudify might not reinstall the instance. That is
-    /// the case if the instance reads the input only at run time, or has a drift check.
+    /// Returns whether only a reinstall can apply a changed input, and Cloudify might not reinstall the instance. That
+    /// is the case if the instance reads the input only at run time, or has a drift check.
     fn needs_consent(&self, topology: &Topology, id: &str) -> bool {
         let is_checked = !self.is_on("skip_drift_check") && has_drift_check(topology, id);
         let is_uncertain = is_checked || !self.difference.changed.contains(id);

@@ -10,6 +10,11 @@ use crate::comparison::incompatibilities;
 /// The changes that the comparison rejects, although neither release has to read the other's form. Each needs a comment
 /// that says why. Recording a release empties the list.
 const REVIEWED_CHANGES: &[&str] = &[
+    // The console only read these parts of responses, to predict what a workflow deletes.
+    "console::InstanceOutline.state",
+    "console::NodeOutline.host_id",
+    "console::NodeOutline.relationships",
+    "model::DeletionParameters",
     // They need `Feature::ConsulRestarts`.
     "cluster-state::ConsulCommand.BeginRestart",
     "cluster-state::ConsulCommand.EndRestart",

@@ -104,6 +104,7 @@ static SECRETS: ResourceType<Secret> = ResourceType {
     actions: &[
         RowAction {
             reveals: Some("value"),
+            reserved_for: |secret| secret.is_hidden_value.then_some(&secret.owner),
             ..action("Show", Permission::SecretGet, "", |secret: &Secret| {
                 (Method::GET, resource_path("secrets", &secret.key), Value::Null)
             })

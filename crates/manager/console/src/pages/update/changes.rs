@@ -6,7 +6,7 @@ use conclave_model::stored::{self, DeclaredOutput, StepAction, UpdateStep};
 use conclave_model::{Deployment, DeploymentUpdate};
 use maud::{Markup, html};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::Preview;
 use super::line_diff::render_line_diff;
@@ -52,14 +52,7 @@ struct Entity {
     type_name: Value,
     target_id: Value,
     operation: Value,
-    inputs: ScriptInputs,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ScriptInputs {
-    #[serde(deserialize_with = "stored::if_present")]
-    script_path: Option<Value>,
+    inputs: Map<String, Value>,
 }
 
 pub(super) fn render_changes(preview: &Preview, deployment: &Deployment) -> Markup {
@@ -83,7 +76,9 @@ pub(super) fn render_changes(preview: &Preview, deployment: &Deployment) -> Mark
                     StepAction::Modify => "modified",
                 } }
             }
-            (render_line_diff(&change.name, &lines_of(&change.old), &lines_of(&change.new)))
+            @if change.old != change.new {
+                (render_line_diff(&change.name, &lines_of(&change.old), &lines_of(&change.new)))
+            }
         }
     } }
 }
@@ -119,10 +114,10 @@ fn input_changes(update: &DeploymentUpdate) -> Vec<Change> {
     for name in names {
         let old = &update.old_inputs[name];
         let new = &update.new_inputs[name];
-        let action = match (old, new) {
+        let action = match (update.old_inputs.get(name), update.new_inputs.get(name)) {
             _ if old == new => continue,
-            (Value::Null, _) => StepAction::Add,
-            (_, Value::Null) => StepAction::Remove,
+            (None, _) => StepAction::Add,
+            (_, None) => StepAction::Remove,
             _ => StepAction::Modify,
         };
         changes.push(Change {
@@ -150,36 +145,71 @@ fn plan_changes(preview: &Preview, deployment: &Deployment) -> Vec<Change> {
     for step in stored::read::<Vec<UpdateStep>>(&preview.update.steps) {
         let action = step.action.unwrap_or(StepAction::Modify);
         let keys: Vec<String> = step.entity_id.iter().map(key_text).collect();
-        let old = (action != StepAction::Add).then(|| value_at(&old_tree, &step.entity_id));
-        let new = (action != StepAction::Remove).then(|| value_at(&new_tree, &step.entity_id));
-        changes.push(Change {
-            action,
-            name: keys.join("."),
-            old: old.unwrap_or_default(),
-            new: new.unwrap_or_default(),
-        });
+        let path = &step.entity_id;
+        let whole = [&old_tree, &new_tree].map(|tree| value_at(tree, path));
+        let [old, new] = match (action, whole.map(|value| summary(value, path))) {
+            (StepAction::Add, [_, new]) => [Value::Null, new],
+            (StepAction::Remove, [old, _]) => [old, Value::Null],
+            (StepAction::Modify, [old, new]) if old == new => whole.map(Value::clone),
+            (StepAction::Modify, summaries) => summaries,
+        };
+        let name = keys.join(".");
+        changes.push(Change { action, name, old, new });
     }
     changes
 }
 
 /// Returns the part of a plan that a step refers to.
-fn value_at(tree: &Value, path: &[Value]) -> Value {
-    let Some(section) = path.first() else {
-        return Value::Null;
-    };
-    let value = path.iter().fold(tree, |parent, key| match key.as_u64() {
+fn value_at<'t>(tree: &'t Value, path: &[Value]) -> &'t Value {
+    path.iter().fold(tree, |parent, key| match key.as_u64() {
         Some(index) => &parent[index as usize],
         None => &parent[key.as_str().unwrap_or_default()],
-    });
-    if section != "nodes" {
-        let output: DeclaredOutput = stored::read(value);
-        return output.value.unwrap_or_else(|| value.clone());
-    }
+    })
+}
+
+/// Returns what the blueprint's author has written of the value at this path.
+fn summary(value: &Value, path: &[Value]) -> Value {
+    let keys = Vec::from_iter(path.iter().map(|key| key.as_str().unwrap_or_default()));
     let entity: Entity = stored::read(value);
-    match path.get(2).and_then(Value::as_str) {
-        None => entity.type_name,
-        Some("relationships") => entity.target_id,
-        Some("operations") => entity.inputs.script_path.unwrap_or(entity.operation),
-        Some(_) => value.clone(),
+    match keys[..] {
+        ["nodes", _] => entity.type_name,
+        ["nodes", _, "relationships", _] => entity.target_id,
+        ["nodes", _, "operations", _]
+        | [
+            "nodes",
+            _,
+            "relationships",
+            _,
+            "source_operations" | "target_operations",
+            _,
+        ] => {
+            let mut inputs = entity.inputs;
+            let implementation = inputs.remove("script_path").unwrap_or(entity.operation);
+            match inputs.is_empty() {
+                true => implementation,
+                false => json!({"implementation": implementation, "inputs": inputs}),
+            }
+        }
+        ["nodes", ..] => value.clone(),
+        _ => stored::read::<DeclaredOutput>(value)
+            .value
+            .unwrap_or_else(|| value.clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_operation_is_shown_with_its_inputs() {
+        let operation = json!({"operation": "run", "inputs": {"script_path": "a.sh", "port": 80}, "executor": "x"});
+        let expected = json!({"implementation": "a.sh", "inputs": {"port": 80}});
+        for path in [
+            json!(["nodes", "web", "operations", "create"]),
+            json!(["nodes", "web", "relationships", 0, "source_operations", "establish"]),
+        ] {
+            assert_eq!(summary(&operation, path.as_array().unwrap()), expected);
+        }
     }
 }

@@ -19,7 +19,7 @@ pub(super) fn render_line_diff(name: &str, old: &str, new: &str) -> Markup {
     }
     html! { pre.diff tabindex="0" role="group" aria-label={"Difference of " (name)} {
         @for line in lines.iter().take(MAX_SHOWN_LINES) {
-            @match line.as_ref().map(|line| (line.tag(), line.value().trim_end_matches(['\r', '\n']))) {
+            @match line.as_ref().map(|line| (line.tag(), with_visible_end(line.value()))) {
                 Some((ChangeTag::Delete, text)) => del { "− " (text) },
                 Some((ChangeTag::Insert, text)) => ins { "+ " (text) },
                 Some((ChangeTag::Equal, text)) => span { "  " (text) },
@@ -28,6 +28,14 @@ pub(super) fn render_line_diff(name: &str, old: &str, new: &str) -> Markup {
         }
         @if lines.len() > MAX_SHOWN_LINES { span.dim { "  … and " (lines.len() - MAX_SHOWN_LINES) " more lines" } }
     } }
+}
+
+/// Marks an unusual end of a line, which may be all that has changed.
+fn with_visible_end(line: &str) -> String {
+    match line.strip_suffix('\n') {
+        Some(text) => text.replace('\r', " [CR]"),
+        None => format!("{line} [no line break]"),
+    }
 }
 
 #[cfg(test)]
@@ -40,5 +48,7 @@ mod tests {
         let html = render_line_diff("file", &old, &old.replace("line 10", "<b>")).into_string();
         assert!(html.contains("<del>− line 10</del><ins>+ &lt;b&gt;</ins>"), "{html}");
         assert!(html.contains("line 7") && !html.contains("line 6"), "{html}");
+        let html = render_line_diff("file", "a\r\nb", "a\nb\n").into_string();
+        assert!(html.contains("− a [CR]</del><del>− b [no line break]</del>"), "{html}");
     }
 }

@@ -315,12 +315,24 @@ class Component:
         with _blueprints.Blueprint(self.manager, self.blueprint) as blueprint:
             return bool(blueprint.stored_id() != child["blueprint_id"])
 
-    def _plan_update(self, child: Json, has_new_blueprint: bool, has_new_secrets: bool = False) -> _plan.ChildPlan:
+    def _has_pending_changes(self) -> bool:
+        if self.manager.config:
+            # Another manager may not have system properties.
+            return False
+        instances = self.manager.client.node_instances.list(
+            deployment_id=self.id, _include=["system_properties"], _get_all_results=True
+        )
+        return any(name.startswith("pending_") for found in instances for name in found["system_properties"] or {})
+
+    def _plan_update(
+        self, child: Json, has_new_blueprint: bool, has_new_secrets: bool = False, has_pending_changes: bool = False
+    ) -> _plan.ChildPlan:
         return _plan.child(
             is_adopted=self.is_adopted,
             has_client=bool(self.manager.config),
             has_new_blueprint=has_new_blueprint,
             has_new_secrets=has_new_secrets,
+            has_pending_changes=has_pending_changes,
             current_inputs=_plan.digests(child["inputs"]),
             declared_inputs=_plan.digests(self.child_inputs),
             plain_inputs=_plan.digests(self.deployment.get("inputs") or {}),
@@ -349,7 +361,8 @@ class Component:
             self._request_update(child, is_preview=True)
             _secrets.store(self.manager, self.secrets)
         has_new_secrets = _secrets.changed_since(self.manager, self.secrets, child["updated_at"])
-        return self._needs_update(child, self._plan_update(child, has_other_blueprint, has_new_secrets))
+        plan = self._plan_update(child, has_other_blueprint, has_new_secrets, self._has_pending_changes())
+        return self._needs_update(child, plan)
 
     def _request_update(self, child: Json, is_preview: bool) -> Json:
         with _blueprints.Blueprint(self.manager, self.blueprint) as blueprint:
