@@ -94,6 +94,7 @@ async fn scale_aborts_an_unfinished_modification_and_checks_the_named_instances(
     let test = TestCluster::shared().await;
     let api = test.api(1);
     api.deploy("d", PICKY, FILES).await;
+    api.run("d", "install", json!({"node_ids": ["other"]})).await;
     let unfinished = json!({"scalable_entity_name": "web", "delta": 1, "rollback_if_failed": false});
     api.run_failing("d", "scale", unfinished, "create").await;
     api.run_failing(

@@ -129,6 +129,7 @@ async fn an_update_shows_its_differences_and_can_be_undone() {
 
     browser.click("a:text('Return to the previous version')");
     browser.wait_for_text("h1", "Return to the previous version");
+    browser.wait_for_text(".alert", "have no update operation");
     browser.click("[name=reinstall][value=skip_reinstall]");
     browser.wait_for_text("#changes ins", "2.4.1");
     browser.wait_for_text("#pending", "app_server");

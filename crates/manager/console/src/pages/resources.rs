@@ -368,6 +368,7 @@ impl<T: DeserializeOwned> ResourceType<T> {
                 .iter()
                 .filter(|action| permissions.allows(action.permission))
         };
+        let offered_for = |item| actions().filter(move |action| action.is_offered_to(permissions, item));
         let may_act = actions().count() + forms(true).count() > 0;
         let unconfirmed = actions().filter(|action| action.warning.is_empty());
         let examples: Vec<_> = unconfirmed
@@ -417,7 +418,7 @@ impl<T: DeserializeOwned> ResourceType<T> {
                                         @for spec in forms(true) {
                                             a.button.quiet href={(form_url(spec)) "&" (keys)} { (spec.label) }
                                         }
-                                        @for action in actions().filter(|action| action.is_offered_to(permissions, item)) {
+                                        @for action in offered_for(item) {
                                             @if action.warning.is_empty() {
                                                 form method="post" {
                                                     input type="hidden" name="of" value=(keys);

@@ -261,9 +261,17 @@ impl UpdateForm {
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let fields = FormData::default();
-    Ok(UpdateForm::load(&visitor, &fields)
-        .await?
-        .render(&visitor, &fields, None, None))
+    let form = UpdateForm::load(&visitor, &fields).await?;
+    let mut planned = None;
+    // A return needs no entries, so its page opens with the preview.
+    if let Some(inputs) = form.inputs.default_values().filter(|_| form.revert.is_some()) {
+        planned = Some(form.preview(&visitor, &fields, &inputs).await);
+    }
+    Ok(match planned {
+        Some(Ok(preview)) => form.render(&visitor, &fields, Some(&preview), None),
+        Some(Err(error)) => form.render(&visitor, &fields, None, Some(&error.message)),
+        None => form.render(&visitor, &fields, None, None),
+    })
 }
 
 pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {

@@ -20,7 +20,7 @@ impl DeploymentData {
         MaskSubject::Deployment(self.facts.tenant.clone(), self.facts.id.clone())
     }
 
-    /// Returns whether the audience reads outputs or capabilities, and the blueprint's author has named the secret there.
+    /// Returns whether the audience reads outputs or capabilities, and the blueprint names the secret there.
     /// The deployment's own declarations cannot tell, because the values of its inputs are inserted into them.
     pub(super) async fn is_published(&self, secret: &SecretRow) -> Result<bool, StoreError> {
         match self.audience {

@@ -61,6 +61,7 @@ pub struct ChildFacts {
     pub has_new_blueprint: bool,
     pub has_new_secrets: bool,
     /// Whether an earlier update of the child has skipped a change.
+    #[serde(default)]
     pub has_pending_changes: bool,
     pub current_inputs: Map<String, Value>,
     /// The declared inputs, with references in place of private and hidden secrets.

@@ -15,6 +15,9 @@ const REVIEWED_CHANGES: &[&str] = &[
     "console::NodeOutline.host_id",
     "console::NodeOutline.relationships",
     "model::DeletionParameters",
+    // The console reads all inputs of an operation from a response, to show their differences.
+    "console::Entity.inputs",
+    "console::ScriptInputs",
     // They need `Feature::ConsulRestarts`.
     "cluster-state::ConsulCommand.BeginRestart",
     "cluster-state::ConsulCommand.EndRestart",
