@@ -6,5 +6,6 @@ node_types:
   cloudify.nodes.aws.ec2.Subnet: *resource
   cloudify.nodes.aws.ec2.SecurityGroup: *resource
   cloudify.nodes.aws.ec2.SecurityGroupRuleIngress: *resource
+  cloudify.nodes.aws.ec2.Interface: *resource
   cloudify.nodes.aws.s3.Bucket: *resource
   cloudify.nodes.aws.ec2.Instances: {derived_from: cloudify.nodes.Compute, properties: *properties}
