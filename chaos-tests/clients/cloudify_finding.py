@@ -21,7 +21,7 @@ def check_labels(admin):
     before = {label.key: label["created_at"] for label in admin.next.deployments.get("bed1").labels}
     after = admin.next.deployments.update_labels("bed1", [{"season": "spring"}, {"team": "tulips"}, {"tier": "b"}]).labels
     assert {label.key: label["created_at"] for label in after} == before
-    for labels in ({"a": "b"}, [{"a b": "c"}], [{"a": 'say "x"'}], [{"a": "x\ny"}], [{"a": ""}]):
+    for labels in ({"a": "b"}, [{"a b": "c"}], [{"a": 'say "x"'}], [{"a": "x\ny"}]):
         refused(400, "bad_parameters_error", lambda: admin.next.deployments.update_labels("bed1", labels))
     refused(400, "bad_parameters_error", lambda: admin.next.deployments.create("bed", "bed9", labels=[{"csys-own": "x"}]))
     refused(404, "not_found_error", lambda: admin.next.deployments.get("bed9"))

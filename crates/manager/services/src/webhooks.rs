@@ -238,6 +238,12 @@ fn normalize_label_filter(filter: &str) -> Result<String> {
         return parse_key(filter).map_err(invalid);
     };
     let key = parse_key(key).map_err(invalid)?;
+    // A label's value can be empty, but in a filter that is most likely a mistake, which would suppress all events.
+    if value.is_empty() {
+        return Err(Error::bad_request(format!(
+            "labels: {filter} has no value; use {key} to match any value"
+        )));
+    }
     let value = parse_value(&key, &json!(value)).map_err(invalid)?;
     Ok(format!("{key}={value}"))
 }
