@@ -75,7 +75,7 @@ node_templates:
     properties:
       client_config: *client_config
       resource_config:
-        Description: The machine's network interface
+        kwargs: { Description: The machine's network interface }
     relationships:
       - type: cloudify.relationships.depends_on
         target: subnet

@@ -23,7 +23,8 @@ pub(crate) struct MockAws {
 impl MockAws {
     pub(crate) fn start() -> Self {
         let port = free_port();
-        let mut command = Command::new(python_program("moto-5.2.5", "moto_server"));
+        let mut command = Command::new(python_program("moto-5.2.5", "python"));
+        command.arg(package_dir().join("clients/mock_aws.py"));
         command.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
         let server = TestServer::listening(command.stderr(Stdio::null()), port);
         let environment = [
@@ -172,10 +173,11 @@ async fn aws_plugin_creates_updates_and_deletes_resources() {
     let capabilities = ["deployments", "capabilities", "first"];
     fixture.cfy.assert_output(&capabilities, &["10.20.1.", "first-files"]);
 
-    // The rule has a drift check that finds nothing, and no update operation.
+    // The plugin revokes a rule by its properties, so the narrower rule is a new node, as the manual advises.
     wait_for_all_executions(&fixture.test, 1).await;
     let example = std::fs::read_to_string(package_dir().join("../docs/examples/aws/blueprint.yaml")).unwrap();
-    let narrowed = example.replace("0.0.0.0/0", "192.0.2.0/24");
+    let renamed = example.replace("  http:\n", "  office_http:\n");
+    let narrowed = renamed.replace("0.0.0.0/0", "192.0.2.0/24");
     fixture.test.api(1).upload("narrowed", &narrowed, &[]).await;
     let update = ["deployments", "update", "first", "-b", "narrowed"];
     fixture.cfy.assert_output(&update, &["Successfully updated"]);
