@@ -269,7 +269,7 @@ impl<'p> Simulation<'p> {
     }
 
     /// Returns whether an operation heals or updates its instance. Every update compares the child of a component with
-    /// the blueprint, which changes nothing by itself.
+    /// the blueprint, and that comparison is not a change.
     fn changes_instance(&self, call: &OperationTask) -> bool {
         let is_update = UPDATE_OPERATIONS.contains(&call.operation.as_str());
         let is_comparison = self.program.kind == Kind::Update
