@@ -193,12 +193,12 @@ async fn events_and_metrics_reflect_cluster_activity() {
         ),
         (200, 200)
     );
-    // A client that connects later receives the earlier events.
-    let events = client.read_stream_until("/v1/cluster/events", "event: voters").await;
-    assert!(
-        events.contains("event: leader") && events.contains("is the leader in term"),
-        "{events}"
-    );
+    // A client that connects later receives the earlier events. The node may learn its voters before its leader.
+    client.read_stream_until("/v1/cluster/events", "event: voters").await;
+    let events = client
+        .read_stream_until("/v1/cluster/events", "is the leader in term")
+        .await;
+    assert!(events.contains("event: leader"), "{events}");
     let setting = conclave_cluster_state::Command::PutSetting {
         key: "colour".into(),
         value: "secret".into(),
