@@ -36,6 +36,7 @@ mod previews;
 mod privilege_escalation;
 mod progress;
 mod references;
+mod reinstalls;
 pub(crate) mod resources;
 mod scale_in;
 mod script_sources;

@@ -173,11 +173,10 @@ async fn aws_plugin_creates_updates_and_deletes_resources() {
     let capabilities = ["deployments", "capabilities", "first"];
     fixture.cfy.assert_output(&capabilities, &["10.20.1.", "first-files"]);
 
-    // The plugin revokes a rule by its properties, so the narrower rule is a new node, as the manual advises.
+    // The plugin revokes a rule by its properties, so its `delete` needs the previous ones.
     wait_for_all_executions(&fixture.test, 1).await;
     let example = std::fs::read_to_string(package_dir().join("../docs/examples/aws/blueprint.yaml")).unwrap();
-    let renamed = example.replace("  http:\n", "  office_http:\n");
-    let narrowed = renamed.replace("0.0.0.0/0", "192.0.2.0/24");
+    let narrowed = example.replace("0.0.0.0/0", "192.0.2.0/24");
     fixture.test.api(1).upload("narrowed", &narrowed, &[]).await;
     let update = ["deployments", "update", "first", "-b", "narrowed"];
     fixture.cfy.assert_output(&update, &["Successfully updated"]);

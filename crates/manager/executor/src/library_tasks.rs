@@ -56,6 +56,7 @@ pub(crate) fn task(mut kwargs: Map<String, Value>, target: Option<&str>) -> Resu
         placement,
         inputs: Value::Object(kwargs),
         has_functions: context["has_intrinsic_functions"] == Value::Bool(true),
+        installed_values: None,
         max_retries: operation["max_retries"].as_i64(),
         retry_interval: None,
         timeout: context["timeout"].as_f64().filter(|seconds| *seconds > 0.0),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use conclave_agent_manager::{AgentConfig, AgentLifecycleStep};
 use conclave_blueprint::{BlueprintError, ErrorClass};
-use conclave_operations::{OperationCall, OperationError, Outcome, Subject};
+use conclave_operations::{OperationCall, OperationError, OperationServices, Outcome, Subject};
 use conclave_runtime::Shutdown;
 use conclave_store::{ClaimedExecution, retry_on_unavailable};
 use conclave_types::{Credential, OperationId};
@@ -18,6 +18,9 @@ use crate::directory_lease::LocalWork;
 use crate::handle::Executor;
 use crate::mask::{ExecutionMask, may_contain_secret};
 use crate::operation_services::ManagerOperationServices;
+
+const USES_CURRENT_VALUES: &str = "The values that this instance was installed with can no longer be evaluated, so the \
+    operation gets the current ones. Check that it removes the instance's resources";
 
 /// One attempt at an operation, with everything needed to run it.
 #[derive(Clone)]
@@ -186,11 +189,21 @@ impl Attempt {
     }
 
     pub(crate) async fn call(&self) -> Result<OperationCall, DataError> {
-        let mut call = self
-            .data()
-            .await?
-            .call(self.id, &self.task, &self.claim, self.token.expose())
-            .await?;
+        let data = self.data().await?;
+        let token = self.token.expose();
+        let mut call = match data.call(self.id, &self.task, &self.claim, token).await {
+            // Previous values can refer to a node or a secret that no longer exists.
+            Err(DataError::Value(_)) if self.task.installed_values.is_some() => {
+                let current = OperationTask {
+                    installed_values: None,
+                    ..OperationTask::clone(&self.task)
+                };
+                let call = Box::pin(data.call(self.id, &current, &self.claim, token)).await?;
+                self.services().log("warning", USES_CURRENT_VALUES).await;
+                call
+            }
+            built => built?,
+        };
         if self.is_resumed {
             call.context.fields.insert("resume".into(), true.into());
         }

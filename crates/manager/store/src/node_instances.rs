@@ -129,13 +129,17 @@ impl Store {
             self.conceal_install_tokens(tenant, properties).await?;
         }
         let client = self.writer(by).await?;
+        // Operations evaluate the functions in `installed_values`, so a client can keep or remove it, but not write it.
         let sql = concat!(
             "UPDATE node_instances SET version = greatest(version, $3) + 1, state = coalesce($4, state),
                 runtime_properties = coalesce($5, runtime_properties),
-                system_properties = CASE WHEN $4 = 'deleted' AND jsonb_typeof(system_properties) = 'object'
-                    THEN coalesce($6, system_properties - ",
+                system_properties = CASE
+                    WHEN $6::jsonb ? 'installed_values' AND system_properties ? 'installed_values'
+                        THEN jsonb_set($6, '{installed_values}', system_properties -> 'installed_values')
+                    WHEN $6 IS NOT NULL THEN $6 - 'installed_values'
+                    WHEN $4 = 'deleted' AND jsonb_typeof(system_properties) = 'object' THEN system_properties - ",
             pending_changes!(),
-            ") ELSE coalesce($6, system_properties) END
+            " ELSE system_properties END
             WHERE tenant_name = $1 AND id = $2 AND (version <= $3 OR $7 OR version - $8 <= $3
                 AND (state = $4 AND runtime_properties = $5 AND system_properties = $6) IS NOT FALSE)
             RETURNING version"

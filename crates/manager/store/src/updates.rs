@@ -18,7 +18,7 @@ use crate::{NewInstance, NewNode, PROTECTION_LABEL, Store, StoreError, WritableR
 /// SQL for the system properties in which an instance keeps the changes that an update has skipped.
 macro_rules! pending_changes {
     () => {
-        "'{pending_install,pending_reinstall,pending_relationships}'::text[]"
+        "'{pending_install,pending_reinstall,pending_relationships,installed_values}'::text[]"
     };
 }
 pub(crate) use pending_changes;
@@ -86,6 +86,8 @@ pub struct UpdateStart {
     pub added: Vec<NewInstance>,
     /// Instances whose relationships change, each with its complete list of relationships.
     pub relationships: Vec<(String, Value)>,
+    /// The values that the update replaces, by instance. They stay in its system properties until it has the new ones.
+    pub installed_values: Value,
     /// Dependencies on the deployments that the new plan's intrinsic functions refer to.
     pub dependencies: Vec<NewDependency>,
     pub end: UpdateEnd,
@@ -290,6 +292,10 @@ impl Store {
             )
             .await?;
             insert_instances(&transaction, &claim.tenant, deployment, &start.added).await?;
+            let keep_values_sql = "UPDATE node_instances i SET version = version + 1,
+                    system_properties = system_properties || jsonb_build_object('installed_values', v.value)
+                FROM jsonb_each($2) v WHERE i.deployment_row_id = $1 AND i.id = v.key";
+            execute(&transaction, keep_values_sql, &[&deployment, &start.installed_values]).await?;
             set_instance_relationships(
                 &transaction,
                 deployment,
@@ -494,6 +500,11 @@ async fn roll_back(transaction: &Transaction<'_>, deployment: i64, before: &Valu
     for sql in [nodes, new_instances, new_nodes] {
         execute(transaction, sql, &[&deployment, before]).await?;
     }
+    let restored_values = "UPDATE node_instances SET version = version + 1,
+            system_properties = system_properties - 'installed_values'
+        WHERE deployment_row_id = $1 AND system_properties ? 'installed_values'
+            AND NOT system_properties ? 'pending_reinstall'";
+    execute(transaction, restored_values, &[&deployment]).await?;
     if before["instances"].is_object() {
         set_instance_relationships(transaction, deployment, &before["instances"]).await?;
     }

@@ -6,6 +6,7 @@ use conclave_types::{OperationId, OperationState};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::installed_values::InstalledValues;
 use crate::lifecycle::LIFECYCLE;
 
 /// Generator of task IDs.
@@ -101,6 +102,9 @@ pub struct OperationTask {
     pub inputs: Value,
     /// Whether the inputs contain functions.
     pub has_functions: bool,
+    /// The values that take the place of the current ones, because the operation removes what they have created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub installed_values: Option<Box<InstalledValues>>,
     /// Maximum number of retries. `None` uses the manager's default, and -1 means unlimited.
     pub max_retries: Option<i64>,
     /// Seconds between attempts. `None` uses the manager's default.

@@ -15,6 +15,7 @@ mod composition;
 mod engine;
 mod graph;
 mod graph_size;
+mod installed_values;
 mod lifecycle;
 mod order;
 pub mod report;
@@ -34,6 +35,7 @@ pub use graph::{
     CheckResultLocation, Graph, IdSource, Lifecycle, Milestone, OnFailure, OperationTask, Placement, RelationshipSide,
     SubgraphTask, Task, TaskKind,
 };
+pub use installed_values::{DeploymentVersion, InstalledValues};
 pub use report::TaskEvent;
 pub use stored::UnreadableTask;
 pub use topology::Topology;

@@ -349,6 +349,7 @@ impl Topology {
             placement: Placement::of(executor, instance, self.host_of(instance)),
             inputs: stored.inputs.clone(),
             has_functions: stored.has_intrinsic_functions,
+            installed_values: None,
             max_retries: stored.max_retries,
             retry_interval: stored.retry_interval,
             timeout: stored.timeout,

@@ -9,6 +9,7 @@ use conclave_blueprint::functions::{
 };
 use conclave_blueprint::{BlueprintError, ErrorClass, Map, MemoryBudget, Text, Value as PlanValue};
 use conclave_store::{DeploymentInfo, GroupMember, InstanceRow, NodeRow};
+use conclave_workflow::InstalledValues;
 use serde_json::Value;
 
 use super::runtime_properties::Restriction;
@@ -71,6 +72,20 @@ pub(super) fn nodes(rows: Vec<NodeRow>) -> Nodes {
         .collect()
 }
 
+/// Returns the nodes that have previous properties, with those in place of the current ones.
+pub(super) fn installed_nodes(current: &Nodes, installed: &InstalledValues) -> Nodes {
+    let mut rows = Vec::new();
+    for (id, previous) in &installed.properties {
+        let Some(node) = current.get(id) else { continue };
+        let mut row = node.row.clone();
+        if let Some(properties) = row.properties.as_object_mut() {
+            properties.extend(previous.clone());
+        }
+        rows.push(row);
+    }
+    nodes(rows)
+}
+
 /// An instance's row. The form that functions use is built on first use.
 #[derive(Debug)]
 struct Instance {
@@ -83,6 +98,8 @@ struct Instance {
 pub(super) struct EvaluationCache<'d> {
     pub(super) facts: &'d DeploymentInfo,
     nodes: Option<&'d Nodes>,
+    /// Nodes that take the place of the current ones.
+    installed_nodes: Option<&'d Nodes>,
     /// The inputs that were read. Further reads share their contents.
     inputs: RefCell<Map>,
     /// Instances by ID. `None` means that the instance was looked up and does not exist.
@@ -124,6 +141,7 @@ impl<'d> EvaluationCache<'d> {
         Self {
             facts,
             nodes,
+            installed_nodes: None,
             inputs: RefCell::default(),
             instances: HashMap::new(),
             instances_by_node: HashMap::new(),
@@ -213,6 +231,14 @@ impl<'d> EvaluationCache<'d> {
         self.nodes = Some(nodes);
     }
 
+    /// Lets functions read these nodes and inputs instead of the current ones.
+    pub(super) fn use_installed(&mut self, nodes: &'d Nodes, installed: &InstalledValues) {
+        self.installed_nodes = Some(nodes);
+        for (name, value) in &installed.inputs {
+            self.inputs.get_mut().insert(name.as_str(), PlanValue::from(value));
+        }
+    }
+
     /// Adds the result of looking up the `requested` IDs. IDs that are not in `found` are cached as nonexistent.
     pub(super) fn add_instances(&mut self, requested: &[String], found: Vec<InstanceRow>) {
         for id in requested {
@@ -276,7 +302,8 @@ impl<'d> EvaluationCache<'d> {
     /// Fails if the node does not exist or the nodes are not loaded yet.
     pub(super) fn node_row(&self, id: &str) -> Result<&'d Node, BlueprintError> {
         let nodes = self.nodes.ok_or_else(|| self.miss(DataKey::Nodes))?;
-        nodes.get(id).ok_or_else(|| not_found("node", id))
+        let installed = self.installed_nodes.and_then(|installed| installed.get(id));
+        installed.or(nodes.get(id)).ok_or_else(|| not_found("node", id))
     }
 
     /// Records a cache miss. The returned error aborts the evaluation, whose result is then discarded.

@@ -58,7 +58,12 @@ pub(super) fn call(
             (Subject::Relationship { source, target }, context)
         }
     };
-    let inputs = if task.has_functions {
+    let installed = task.installed_values.as_deref();
+    let inputs = if let Some(previous) = installed.and_then(|installed| installed.inputs_of(task)) {
+        let mut inputs = object(task.inputs.clone());
+        inputs.extend(previous.clone());
+        evaluated(&Value::Object(inputs), &context, cache)?
+    } else if task.has_functions {
         evaluated(&task.inputs, &context, cache)?
     } else {
         task.inputs.clone()

@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 
-use self::cache::{DataKey, EvaluationCache, Nodes, map, nodes};
+use self::cache::{DataKey, EvaluationCache, Nodes, installed_nodes, map, nodes};
 pub use self::child_inputs::ChildValue;
 use crate::mask::{PropertyMasks, SecretValue, remember_deployment};
 
@@ -394,8 +394,14 @@ impl DeploymentData {
         claim: &ClaimedExecution,
         token: &str,
     ) -> Result<OperationCall, DataError> {
+        let nodes = self.nodes().await?;
+        let installed = task.installed_values.as_deref();
+        let previous_nodes = installed.map(|installed| installed_nodes(nodes, installed));
         let mut cache = self.new_cache();
-        cache.set_nodes(self.nodes().await?);
+        cache.set_nodes(nodes);
+        if let Some((nodes, installed)) = previous_nodes.as_ref().zip(installed) {
+            cache.use_installed(nodes, installed);
+        }
         let instances = call::instances(task);
         let found = self.store.instances_with_hosts(&self.facts, &instances).await?;
         cache.add_instances(&instances, self.with_install_tokens(found).await?);

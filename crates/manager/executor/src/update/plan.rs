@@ -15,7 +15,7 @@ use conclave_blueprint::update::{Deployed, EntityIdSegment, EntityType, Step, Up
 use conclave_blueprint::{Map, MemoryBudget, Plan, Value as PlanValue};
 use conclave_model::StartUpdate;
 use conclave_store::{DeploymentRows, FoldedNode, NewInstance, NewNode, PlannedChanges, UpdateEnd, UpdateStart};
-use conclave_workflow::{Effects, Link, Program, Topology, UpdateDiff};
+use conclave_workflow::{DeploymentVersion, Effects, InstalledValues, Link, Program, Topology, UpdateDiff};
 use serde_json::{Value, json};
 
 use super::UpdateParameters;
@@ -27,7 +27,7 @@ use crate::error::{UpdateError, internal_error};
 use crate::modification::{added_instance_rows, plan_instances, plan_map};
 use crate::references::InputReference;
 use crate::rows::{RandomSuffix, new_dependencies, new_node};
-use crate::topology::{interim_instances, planned_node, stored_node};
+use crate::topology::{interim_instances, planned_node, stored_node, stored_topology};
 
 /// The changes that an update would make.
 #[derive(Debug)]
@@ -135,13 +135,15 @@ pub(super) fn build_update_plan(
     let mut end = changes.end(&nodes, rows, &plan)?;
     let program = Program::update(json!(workflow_parameters));
     let mut pending = BTreeMap::new();
+    let mut installed = BTreeMap::new();
     let mut steps = update.steps.clone();
     // An update of plugins neither applies nor forgets what earlier updates have skipped.
     if workflow_parameters.plugins_update_id.is_none() {
         let declared = difference.clone();
         difference.add_pending_changes(&topology);
         steps.extend(pending_steps(&declared, &difference, &topology));
-        pending = program.pending_changes(&topology, &difference);
+        installed = installed_values(rows, &topology, &plan_json["inputs"])?;
+        pending = program.pending_changes(&topology, &difference, &installed);
         end.pending = json!(pending);
     }
     let effects = Effects {
@@ -172,6 +174,7 @@ pub(super) fn build_update_plan(
             }),
             added,
             relationships,
+            installed_values: json!(installed),
             dependencies: new_dependencies(&dependencies),
             end,
             nodes,
@@ -196,6 +199,30 @@ fn interim_topology(
     let all_nodes = nodes.iter().map(planned_node).chain(removed.map(stored_node));
     let instances = interim_instances(rows, added, relationships)?;
     Ok(Topology::new(all_nodes.collect::<Result<_, _>>()?, instances))
+}
+
+/// Returns the values that the update replaces, by instance. The topology is that during the update.
+fn installed_values(
+    rows: &DeploymentRows,
+    topology: &Topology,
+    inputs: &Value,
+) -> Result<BTreeMap<String, InstalledValues>, UpdateError> {
+    let old_topology = stored_topology(rows).map_err(internal_error)?;
+    let old = DeploymentVersion {
+        topology: &old_topology,
+        inputs: &rows.deployment.inputs,
+    };
+    let new = DeploymentVersion { topology, inputs };
+    let budget = MemoryBudget::for_plan("the values that the update replaces");
+    let mut by_instance = BTreeMap::new();
+    for instance in old_topology.instance_ids() {
+        let values = InstalledValues::replaced_by_update(old, new, instance);
+        if !values.is_empty() {
+            budget.charge_value(&values)?;
+            by_instance.insert(instance.to_owned(), values);
+        }
+    }
+    Ok(by_instance)
 }
 
 /// Converts the stored node rows to plan nodes.

@@ -64,6 +64,7 @@ pub(super) fn graph(
             let to_uninstall: Vec<&str> = to_uninstall.into_iter().collect();
             let ignore_failure = is_enabled_by_default(parameters, "ignore_failure");
             let graph = uninstall_all(topology, &to_uninstall, ignore_failure, ids)?;
+            let graph = graph.with_installed_values(topology, |_| true);
             Ok(graph.keeping_shared_deployments(|_| true))
         }
         HEAL_COMPOSITION => {

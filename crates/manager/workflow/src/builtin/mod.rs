@@ -266,6 +266,7 @@ impl Program {
             Kind::Uninstall => uninstall_all(topology, &selected(), self.flag("ignore_failure"), ids),
             Kind::Reinstall if is_first => {
                 let graph = uninstall_all(topology, &selected(), self.flag("ignore_failure"), ids)?;
+                let graph = graph.with_installed_values(topology, |_| true);
                 Ok(graph.keeping_shared_deployments(|_| true))
             }
             Kind::Reinstall => install_all(topology, &selected(), ids),

@@ -239,9 +239,18 @@ pub(super) fn graph(
     let selected: Vec<&str> = visible.instance_ids().filter(|id| selected.contains(*id)).collect();
     let ignore_failure = is_set(parameters, "ignore_failure");
     let check_parameters = json!({"ignore_failure": true, "run_by_dependency_order": true});
+    let is_outdated = |id: &str| !planner.was_updated(topology, id);
+    let with_installed_values = |graph: Graph| graph.with_installed_values(topology, is_outdated);
     match name {
-        UNLINK if ignore_failure => Ok(build_relationship_graph(&visible, "unlink", OnFailure::Ignore, ids)),
-        UNLINK => Ok(build_relationship_graph(&visible, "unlink", OnFailure::Retry, ids)),
+        UNLINK => {
+            let on_failure = if ignore_failure {
+                OnFailure::Ignore
+            } else {
+                OnFailure::Retry
+            };
+            let graph = build_relationship_graph(&visible, "unlink", on_failure, ids);
+            Ok(with_installed_values(graph))
+        }
         ROLLBACK_UNLINK => Ok(build_relationship_graph(&visible, "unlink", OnFailure::Ignore, ids)),
         ESTABLISH | ROLLBACK_ESTABLISH => Ok(build_relationship_graph(&visible, "establish", OnFailure::Retry, ids)),
         DRIFT => {
@@ -263,9 +272,10 @@ pub(super) fn graph(
                 _ => Ok(graph.reverting_components()),
             }
         }
-        UNINSTALL => uninstall_all(&visible, &selected, ignore_failure, ids),
+        UNINSTALL => uninstall_all(&visible, &selected, ignore_failure, ids).map(with_installed_values),
         REINSTALL_UNINSTALL | ROLLBACK_UNINSTALL => {
             let graph = uninstall_all(&visible, &selected, ignore_failure || name == ROLLBACK_UNINSTALL, ids)?;
+            let graph = with_installed_values(graph);
             Ok(graph.keeping_shared_deployments(|id| planner.difference.started.contains(id)))
         }
         _ => install_all(&visible, &selected, ids),

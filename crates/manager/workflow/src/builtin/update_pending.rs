@@ -8,7 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::update_selection::PhasePlanner;
 use super::{Link, Program, UpdateDiff, is_set};
+use crate::installed_values::InstalledValues;
 use crate::topology::Topology;
+
+/// The states of an instance whose install has stopped after its `create`.
+const CREATED_STATES: [&str; 4] = ["created", "configuring", "configured", "starting"];
 
 /// The pending changes of one instance. The store knows the names of these fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +27,9 @@ pub struct PendingChanges {
     /// These relationships were added, but not established.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pending_relationships: Vec<Link>,
+    /// The values that the pending reinstall uninstalls the instance with.
+    #[serde(skip_serializing_if = "InstalledValues::is_empty")]
+    pub installed_values: InstalledValues,
 }
 
 impl PendingChanges {
@@ -63,12 +70,24 @@ impl UpdateDiff {
 }
 
 impl Program {
-    /// Returns the changes that this update leaves pending if it succeeds, by instance.
-    pub fn pending_changes(&self, topology: &Topology, difference: &UpdateDiff) -> BTreeMap<String, PendingChanges> {
+    /// Returns the changes that this update leaves pending if it succeeds, by instance. `installed` has the values that
+    /// the update replaces.
+    pub fn pending_changes(
+        &self,
+        topology: &Topology,
+        difference: &UpdateDiff,
+        installed: &BTreeMap<String, InstalledValues>,
+    ) -> BTreeMap<String, PendingChanges> {
         let parameters = &self.call.parameters;
         let mut pending = BTreeMap::<String, PendingChanges>::new();
-        for id in PhasePlanner::new(parameters, &[], difference).left_unchanged(topology) {
-            pending.entry(id.to_owned()).or_default().pending_reinstall = true;
+        let mut outdated = PhasePlanner::new(parameters, &[], difference).left_unchanged(topology);
+        // The install that completes such an instance does not repeat its `create`.
+        let is_half_installed = |id: &&str| CREATED_STATES.contains(&topology.state_of(id));
+        outdated.extend(installed.keys().map(String::as_str).filter(is_half_installed));
+        for id in outdated.into_iter().filter(|id| !difference.removed.contains(*id)) {
+            let changes = pending.entry(id.to_owned()).or_default();
+            changes.pending_reinstall = true;
+            changes.installed_values = installed.get(id).cloned().unwrap_or_default();
         }
         if is_set(parameters, "skip_install") {
             for id in &difference.added {

@@ -75,6 +75,12 @@ impl<'p> PhasePlanner<'p> {
         self.completed.iter().find(|phase| phase.name == name)
     }
 
+    /// Returns whether the update operations of an instance have applied the new values.
+    pub(super) fn was_updated(&self, topology: &Topology, id: &str) -> bool {
+        let has_succeeded = |phase: &Phase| phase.instances.contains(id) && !phase.ignored_failures.contains(id);
+        has_update_operation(topology, id) && self.phase(UPDATE).is_some_and(has_succeeded)
+    }
+
     /// Returns the instances that a phase acts on.
     pub(super) fn instances<'t>(&self, name: &str, topology: &'t Topology) -> BTreeSet<&'t str> {
         let empty = BTreeSet::new();

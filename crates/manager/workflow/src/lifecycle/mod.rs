@@ -27,9 +27,9 @@ pub(crate) use uninstall::uninstall;
 pub(crate) use update::update;
 
 pub(crate) const LIFECYCLE: &str = "cloudify.interfaces.lifecycle";
-const VALIDATION: &str = "cloudify.interfaces.validation";
-const MONITORING: &str = "cloudify.interfaces.monitoring";
-const RELATIONSHIP: &str = "cloudify.interfaces.relationship_lifecycle";
+pub(crate) const VALIDATION: &str = "cloudify.interfaces.validation";
+pub(crate) const MONITORING: &str = "cloudify.interfaces.monitoring";
+pub(crate) const RELATIONSHIP: &str = "cloudify.interfaces.relationship_lifecycle";
 
 /// Tasks that run concurrently.
 type Stage = Vec<TaskKind>;

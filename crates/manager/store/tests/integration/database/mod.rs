@@ -414,6 +414,7 @@ async fn deployment_update_finishes_or_rolls_back() {
             node_instances: json!({}),
         },
         difference: json!({"added": ["c_abc123"]}),
+        installed_values: json!({}),
         sections: json!({
             "description": null, "inputs": {"i": 1}, "outputs": {"o": {"value": 1}}, "capabilities": {},
             "workflows": {}, "groups": {}, "scaling_groups": {}, "resource_tags": {"t": 1},

@@ -17,6 +17,7 @@ pub(super) fn empty_update_start() -> UpdateStart {
         nodes: Vec::new(),
         added: Vec::new(),
         relationships: Vec::new(),
+        installed_values: json!({}),
         dependencies: Vec::new(),
         end: UpdateEnd::default(),
     }
