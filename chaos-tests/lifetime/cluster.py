@@ -23,6 +23,9 @@ from .model.refusals import RETRY_SECONDS, Refusal, known_reason
 from .report import NoEffect, Report, Violation, log
 from .waiting import poll
 
+# A fault can keep a node from copying for 200 s, and the copy can then take as long as any other return.
+NEW_MEMBER_SECONDS = 200 + RETRY_SECONDS
+
 
 @dataclass(eq=False)
 class VirtualIp:
@@ -150,13 +153,19 @@ class Cluster:
                 return json.loads(result.output) if result.output.startswith("{") else None
             situations = self.availability.situations_since(started)
             for machine in (node, peer or node):
-                refusal = Refusal(arguments, machine.name, result.output + result.error, self.is_previous_release)
+                error = result.output + result.error
+                refusal = Refusal(arguments, machine.name, error, self.is_previous_release, self._new_members())
                 if reason := known_reason(refusal, situations):
                     raise NoEffect(f"`{command_of(arguments)}` was refused, and {reason}")
             if started > first_start + RETRY_SECONDS:
                 self._report.add("refusal", [f"`{arguments}` keeps failing on {node.name} without a reason: {result}"])
                 raise NoEffect(f"`{command_of(arguments)}` was refused")
             time.sleep(min(15, 2 + (time.time() - first_start) / 3))
+
+    def _new_members(self) -> frozenset[str]:
+        """Returns the members that joined shortly before a lost member was lost, or else before now."""
+        first_loss = min((node.lost_at for node in self.members if node.is_lost), default=time.time())
+        return names_of([node for node in self.members if node.joined_at > first_loss - NEW_MEMBER_SECONDS])
 
     def expect_refusal(self, node: Node, arguments: str) -> None:
         if self.run(node, arguments).ok:

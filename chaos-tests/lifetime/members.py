@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+import time
 from contextlib import AbstractContextManager
 
 from .cluster import Cluster, names_of
@@ -30,6 +31,7 @@ def _admit(cluster: Cluster, peer: Node, options: str = "") -> Node:
 
 def _start(cluster: Cluster, node: Node) -> None:
     with cluster.impaired(Impairment("copying", Effect.NODE, names_of([node]), is_action=True, needs_copy=True)):
+        node.joined_at = time.time()
         cluster.members = [*cluster.members, node]
         node.start()
 
@@ -56,10 +58,10 @@ def replace(cluster: Cluster, old: Node, peer: Node) -> None:
             cluster.members = [node for node in cluster.members if node is not old]
 
 
-def remove(cluster: Cluster, node: Node, peer: Node) -> None:
+def remove(cluster: Cluster, node: Node, peer: Node, options: str = "") -> None:
     """Removes a node with a command on the peer, which may be the node itself."""
     with _may_be_removed(cluster, node):
-        cluster.require(peer, "cluster leave" if peer is node else f"cluster remove {node.name}")
+        cluster.require(peer, "cluster leave" if peer is node else f"cluster remove {node.name} {options}".strip())
         retire(cluster, node)
 
 
@@ -74,6 +76,7 @@ def lose(cluster: Cluster, node: Node) -> None:
     cluster.availability.change(lambda topology: dataclasses.replace(topology, lost=topology.lost | {node.name}))
     with cluster.losing_workers(names_of([node])), node.lock:
         node.save_logs()
+        node.lost_at = time.time()
         node.is_lost = True
         node.cut_power()
 

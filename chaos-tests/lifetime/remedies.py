@@ -10,6 +10,7 @@ from . import members
 from .api import Cause, Status
 from .cluster import Cluster
 from .lab.node import Node
+from .model.refusals import ONLY_METRIC_HISTORY
 from .report import NoEffect, Violation, log
 from .waiting import TIMEOUT
 
@@ -64,11 +65,17 @@ def make_healthy(cluster: Cluster) -> None:
 
 def replace_lost_machine(cluster: Cluster, node: Node, uses_one_command: bool) -> None:
     peer = random.choice([member for member in cluster.running_members() if not member.is_lost])
-    if uses_one_command and not cluster.is_previous_release:
-        members.replace(cluster, node, peer)
-    else:
+    try:
+        if uses_one_command and not cluster.is_previous_release:
+            members.replace(cluster, node, peer)
+            return
         members.remove(cluster, node, peer)
-        members.join(cluster, peer)
+    except NoEffect as refusal:
+        if ONLY_METRIC_HISTORY not in str(refusal):
+            raise
+        # The machine never returns, so the operator gives up its metrics, as the refusal advises.
+        members.remove(cluster, node, peer, "--accept-data-loss")
+    members.join(cluster, peer)
 
 
 def _repair_membership(cluster: Cluster, status: Status) -> None:

@@ -28,6 +28,8 @@ class Node(Machine):
         self.is_enabled = False
         # The machine stays off until it is wiped, which stands for a new one with the same address.
         self.is_lost = False
+        self.lost_at = 0.0
+        self.joined_at = 0.0
         self.restart_after = 0.0
         # This number changes when earlier images of the disk become unusable.
         self.generation = 0

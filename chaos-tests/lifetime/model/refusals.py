@@ -17,6 +17,8 @@ class Refusal:
     machine: str
     error: str
     is_previous_release: bool = False
+    # The members that may have been unable to copy the metric history since they joined.
+    new_members: frozenset[str] = frozenset()
 
     @property
     def named_nodes(self) -> set[str]:
@@ -55,11 +57,17 @@ def _has_no_successor(refusal: Refusal, situation: Situation) -> bool:
     return not topology.members - refusal.removed_nodes - topology.drained - situation.failed
 
 
+def _leaves_only_new_members(refusal: Refusal, situation: Situation) -> bool:
+    remaining = situation.topology.members - refusal.removed_nodes - situation.failed
+    return bool(refusal.removed_nodes & situation.failed) and remaining <= refusal.new_members
+
+
 def _is_not_healthy(_: Refusal, situation: Situation) -> bool:
     topology = situation.topology
     return bool(situation.faults or topology.lost or topology.drained or topology.is_failover_paused)
 
 
+ONLY_METRIC_HISTORY = "the failed node may have the only metric history"
 REMOVALS = "cluster (leave|remove|join .*--replace)"
 RESTARTS = "cluster restart|database upgrade"
 ROTATIONS = "cluster certificates (rotate|replace-authority)"
@@ -109,7 +117,8 @@ REASONS = [
     Reason("the backup target has failed", "backup|database upgrade|secrets rotate-key", _has_fault("target")),
     Reason("the name server has failed", "cluster (join|set-addresses)", _has_fault("name-server")),
     Reason("the agents are cut off", f"{REMOVALS}|{ROTATIONS}", _has_fault("cut-off-hosts|kill-host"), "agent"),
-    Reason("the metrics cannot be copied", REMOVALS, _has_fault("influxdb"), "metrics"),
+    Reason("the metrics cannot be copied", REMOVALS, _has_fault("influxdb"), "metric"),
+    Reason(ONLY_METRIC_HISTORY, REMOVALS, _leaves_only_new_members, "metric history"),
     Reason("a server of a node has failed", RESTARTS, lambda _, situation: situation.affected),
 ]
 

@@ -149,6 +149,13 @@ class RefusalTest(ModelTest):
         for arguments in ("files put a b", "cluster set-active node2", "cluster remove node3", "backup create"):
             self.assertIsNone(self.reason(arguments), arguments)
 
+    def test_failed_node_keeps_the_metric_history_only_from_new_members(self) -> None:
+        self.create()
+        self.begin(Effect.NODE, "3")
+        for new_members, is_known in ((["node1", "node2"], True), (["node1"], False)):
+            refusal = Refusal("cluster remove node3", "node2", "the metric history", new_members=frozenset(new_members))
+            self.assertEqual(bool(known_reason(refusal, self.model.situations_since(math.inf))), is_known)
+
     def test_action_is_no_reason_for_its_own_refusal(self) -> None:
         self.create()
         self.begin(Effect.NODE, "2", is_action=True)
