@@ -79,6 +79,7 @@ impl MinVersion for DatabaseCommand {
 impl MinVersion for FilesCommand {
     fn min_version(&self) -> u32 {
         match self {
+            Self::Change { unix_ms: Some(_), .. } => Feature::FileChangeTimes.since(),
             Self::Change { steps, .. } | Self::Stage { steps, .. } => highest(steps),
             Self::DateVersions { .. } | Self::ReleaseVersions { .. } => Feature::FileHistoryRelease.since(),
         }

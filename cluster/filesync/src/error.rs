@@ -12,6 +12,9 @@ pub enum FileSyncError {
     /// The file does not exist.
     #[error("file {0} was not found")]
     NotFound(String),
+    /// The history of a directory does not reach back to the requested time.
+    #[error("{0}")]
+    NoHistory(String),
     /// The name or the entry cannot be stored.
     #[error("file {0:?} was rejected: {1}")]
     Rejected(String, &'static str),

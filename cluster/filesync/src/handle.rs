@@ -430,7 +430,7 @@ impl FileSync {
     }
 
     /// Commits the steps and waits, up to `LOCAL_APPLY_TIMEOUT`, until this node's tree has applied them.
-    async fn commit_and_wait(&self, steps: Vec<Step>) -> Result<u64, FileSyncError> {
+    pub(crate) async fn commit_and_wait(&self, steps: Vec<Step>) -> Result<u64, FileSyncError> {
         let version = commit(&self.consensus, steps).await?;
         let mut status = self.status.subscribe();
         let applied = status.wait_for(|status| status.seen >= version && !status.waiting.contains(&version));

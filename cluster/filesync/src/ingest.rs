@@ -209,7 +209,16 @@ pub(crate) async fn commit(consensus: &SharedStateLog, steps: Vec<Step>) -> Resu
         let set = *set.get_or_insert_with(|| StagedSetId(uuid::Uuid::new_v4()));
         propose(consensus, FilesCommand::Stage { set, part, steps }).await?;
     }
-    propose(consensus, FilesCommand::Change { set, steps: last }).await
+    let records_times = consensus
+        .state()
+        .borrow()
+        .supports(conclave_types::Feature::FileChangeTimes);
+    let change = FilesCommand::Change {
+        set,
+        steps: last,
+        unix_ms: records_times.then(|| conclave_runtime::clock::now().as_millisecond()),
+    };
+    propose(consensus, change).await
 }
 
 async fn propose(consensus: &SharedStateLog, command: FilesCommand) -> Result<u64, FileSyncError> {

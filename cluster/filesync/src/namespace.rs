@@ -4,7 +4,7 @@ use std::io::Read;
 
 use conclave_cluster_state::files::{Expected, FilePath, Modified, PreviousVersion};
 
-use crate::{FileReader, FileSync, FileSyncError, Listing};
+use crate::{DirectoryRestore, FileReader, FileSync, FileSyncError, Listing, RestorePoint};
 
 /// A file to store.
 pub struct NewFile {
@@ -36,10 +36,17 @@ pub trait Namespace: Send + Sync {
 
     /// Restores a previous version of a path, by default the most recent one.
     async fn restore(&self, path: &FilePath, version: Option<u64>) -> Result<u64, FileSyncError>;
+
+    /// Returns everything at and below a path to its state at a time, in one change.
+    async fn restore_directory(&self, path: &FilePath, point: RestorePoint) -> Result<DirectoryRestore, FileSyncError>;
 }
 
 #[tonic::async_trait]
 impl Namespace for FileSync {
+    async fn restore_directory(&self, path: &FilePath, point: RestorePoint) -> Result<DirectoryRestore, FileSyncError> {
+        self.restore_editable_directory(path, point).await
+    }
+
     async fn entry(&self, path: &FilePath) -> Result<Option<Listing>, FileSyncError> {
         Ok(Self::entry(self, path))
     }

@@ -26,7 +26,9 @@ use crate::handle::{FileSync, Listing};
 use crate::space::is_retained;
 use crate::status::{FilesDetails, ScrubReport};
 use crate::transfer::{MESSAGE_BYTES_MAX, MembershipCheck};
-use crate::{FileSyncError, NewFile, SpaceAction, SpaceReport, parse_path, run_blocking};
+use crate::{
+    DirectoryRestore, FileSyncError, NewFile, RestorePoint, SpaceAction, SpaceReport, parse_path, run_blocking,
+};
 
 /// Timeout for requests that the node serves from memory.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -125,7 +127,7 @@ impl From<FileSyncError> for Status {
     fn from(error: FileSyncError) -> Self {
         let text = error.to_string();
         match error {
-            FileSyncError::NotFound(_) => Status::not_found(text),
+            FileSyncError::NotFound(_) | FileSyncError::NoHistory(_) => Status::not_found(text),
             FileSyncError::Rejected(..) | FileSyncError::Path { .. } => Status::invalid_argument(text),
             FileSyncError::Conflict(_) => Status::failed_precondition(text),
             FileSyncError::DiskFull { .. } => Status::resource_exhausted(text),
@@ -304,6 +306,21 @@ impl Operator for OperatorService {
             .restore(&parse_path(&params.path)?, version)
             .await;
         json(&VersionReply { version: restored? })
+    }
+
+    async fn restore_directory(
+        &self,
+        request: Request<proto::RestoreDirectoryRequest>,
+    ) -> Result<Response<proto::JsonReply>, Status> {
+        self.members.check(&request)?;
+        let params = request.into_inner();
+        let time = jiff::Timestamp::from_millisecond(params.unix_ms);
+        let point = RestorePoint {
+            time: time.map_err(|error| Status::invalid_argument(error.to_string()))?,
+            is_dry_run: params.dry_run,
+        };
+        let path = parse_path(&params.path)?;
+        json(&self.files.namespace().restore_directory(&path, point).await?)
     }
 
     async fn scrub(&self, request: Request<proto::ScrubRequest>) -> Result<Response<proto::JsonReply>, Status> {
@@ -555,6 +572,24 @@ impl FilesClient {
         let request = change_request(path, version, Expected::Anything);
         let reply: VersionReply = self.call(BULK_TIMEOUT, client.restore(request)).await?;
         Ok(reply.version)
+    }
+
+    /// Restores a directory as it was at a time.
+    ///
+    /// # Errors
+    /// [`FileSyncError::Remote`] with the node's error message.
+    pub async fn restore_directory(
+        &self,
+        path: &FilePath,
+        point: RestorePoint,
+    ) -> Result<DirectoryRestore, FileSyncError> {
+        let mut client = self.client.clone();
+        let request = proto::RestoreDirectoryRequest {
+            path: Bytes::copy_from_slice(path.as_bytes()),
+            unix_ms: point.time.as_millisecond(),
+            dry_run: point.is_dry_run,
+        };
+        self.call(BULK_TIMEOUT, client.restore_directory(request)).await
     }
 
     /// Runs a scrub on the node and waits for its report.

@@ -35,3 +35,86 @@ async fn the_files_command_changes_and_restores_a_working_directory() {
     stack.run(&client, "grep root state").await;
     files(&test, &["put", "/etc/passwd", "directory-packs/0-a"]).unwrap_err();
 }
+
+/// Returns a time after all earlier changes, and before all later ones.
+async fn time_between_changes() -> String {
+    let pause = || tokio::time::sleep(std::time::Duration::from_millis(2));
+    pause().await;
+    let time = conclave_runtime::clock::now().to_string();
+    pause().await;
+    time
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_whole_directory_is_restored_as_it_was_at_a_time() {
+    let test = TestCluster::in_process(1).await;
+    let client = test.client(1);
+    Scripted::create(&client, "stack").await.run(&client, "touch a").await;
+    for root in [
+        "global-resources".to_owned(),
+        test.working_directory(1, "stack").unwrap(),
+    ] {
+        let site = format!("{root}/site");
+        let put = |source: &str, path: &str| files(&test, &["put", source, &format!("{root}/{path}")]).unwrap();
+        let list = |path: &str| {
+            let entries = files(&test, &["ls", &format!("{site}{path}")]).unwrap()["entries"].take();
+            let describe = |entry: &serde_json::Value| format!("{} {}", entry["path"], entry["content"]);
+            Vec::from_iter(entries.as_array().unwrap().iter().map(describe))
+        };
+        let restore =
+            |time: &str, options: &[&str]| files(&test, &[&["restore", &site, "--to-time", time], options].concat());
+        for path in [
+            "site/edited",
+            "site/kept",
+            "site/deep/deleted",
+            "site/becomes-directory",
+        ] {
+            put("/etc/passwd", path);
+        }
+        let first = [list(""), list("/deep")];
+        let first_time = time_between_changes().await;
+        for path in ["site/deep", "site/becomes-directory"] {
+            files(&test, &["rm", &format!("{root}/{path}")]).unwrap();
+        }
+        for path in [
+            "site/edited",
+            "site/new/file",
+            "site/becomes-directory/file",
+            "site-2/outside",
+        ] {
+            put("/etc/group", path);
+        }
+        let second = list("");
+        let second_time = time_between_changes().await;
+
+        assert!(
+            restore(&first_time, &["--dry-run"]).unwrap()["restored"]
+                .to_string()
+                .contains("deleted")
+        );
+        assert_eq!(list(""), second);
+        restore(&first_time, &[]).unwrap();
+        assert_eq!([list(""), list("/deep")], first);
+        assert!(restore(&first_time, &[]).unwrap()["version"].is_null());
+        files(&test, &["ls", &format!("{root}/site-2/outside")]).unwrap();
+
+        files(&test, &["rm", &site]).unwrap();
+        restore(&second_time, &[]).unwrap();
+        assert_eq!(list(""), second);
+        assert!(
+            restore("2001-01-01T00:00:00Z", &[])
+                .unwrap_err()
+                .contains("history begins at")
+        );
+        assert!(
+            restore("2999-01-01T00:00:00Z", &[])
+                .unwrap_err()
+                .contains("in the future")
+        );
+    }
+    let rejected = files(
+        &test,
+        &["restore", "blueprints", "--to-time", &time_between_changes().await],
+    );
+    assert!(rejected.unwrap_err().contains("only tenant-resources"));
+}

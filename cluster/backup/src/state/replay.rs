@@ -89,6 +89,7 @@ impl Snapshot {
         };
         Command::Files(FilesCommand::Change {
             set: None,
+            unix_ms: None,
             steps: self.files.into_iter().map(put).collect(),
         })
     }
@@ -116,7 +117,11 @@ impl Snapshot {
                 steps.push(Step::Put { path, entry, expected });
             }
         }
-        let mut commands = vec![Command::Files(FilesCommand::Change { set: None, steps })];
+        let mut commands = vec![Command::Files(FilesCommand::Change {
+            set: None,
+            steps,
+            unix_ms: None,
+        })];
         let keys: Vec<KvWrite> = self.keys.values().cloned().collect();
         if !current
             .consul()
@@ -195,6 +200,7 @@ mod tests {
             };
             Command::Files(FilesCommand::Change {
                 set: None,
+                unix_ms: None,
                 steps: vec![step],
             })
         })
@@ -229,6 +235,7 @@ mod tests {
             index,
             Command::Files(FilesCommand::Change {
                 set: None,
+                unix_ms: None,
                 steps: vec![step],
             }),
         );

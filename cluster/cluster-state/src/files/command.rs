@@ -83,6 +83,9 @@ pub enum FilesCommand {
         set: Option<StagedSetId>,
         /// The steps, in the order in which they are applied.
         steps: Vec<Step>,
+        /// The time of the change, by the clock of the node that proposes it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        unix_ms: Option<i64>,
     },
     /// Stages steps for a later [`FilesCommand::Change`], so that a change of any size fits in log entries of bounded
     /// size. An unused set expires after [`STAGED_SET_TTL_ENTRIES`] log entries.

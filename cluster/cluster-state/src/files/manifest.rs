@@ -5,6 +5,7 @@ use std::ops::Bound;
 use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 
+use super::change_times::ChangeTimes;
 use super::command::{
     ActualPathState, Expected, FilesCommand, FilesRejection, MAX_STAGED_SETS, STAGED_SET_TTL_ENTRIES, StagedSetId, Step,
 };
@@ -85,6 +86,8 @@ pub struct Manifest {
     past: OrdMap<FilePath, Vec<PreviousVersion>>,
     aging: EvictionQueue,
     staged: OrdMap<StagedSetId, Staged>,
+    #[serde(default, skip_serializing_if = "ChangeTimes::is_empty")]
+    change_times: ChangeTimes,
 }
 
 impl Manifest {
@@ -120,6 +123,15 @@ impl Manifest {
     /// Returns whether so many files changed after `version` that the memory limit may have evicted a change.
     pub fn may_have_evicted_since(&self, version: u64) -> bool {
         self.aging.may_have_overflowed(version, MAX_PREVIOUS_VERSIONS_BYTES)
+    }
+
+    /// Returns whether no previous version that was replaced after `version` has been evicted for its age or size.
+    pub(super) fn has_history_since(&self, version: u64) -> bool {
+        self.version.saturating_sub(version) < PREVIOUS_VERSION_TTL_ENTRIES && !self.may_have_evicted_since(version)
+    }
+
+    pub fn change_times(&self) -> &ChangeTimes {
+        &self.change_times
     }
 
     /// Returns the retained previous versions of all paths.
@@ -198,7 +210,7 @@ impl Manifest {
                 self.set_retention(versions, Retention::Released);
                 Ok(self.version)
             }
-            FilesCommand::Change { set, steps } => {
+            FilesCommand::Change { set, steps, unix_ms } => {
                 // Cloning is cheap, and working on a clone lets a rejected step discard the steps before it.
                 let mut next = self.clone();
                 if let Some(set) = set {
@@ -211,6 +223,7 @@ impl Manifest {
                     next.step(index, step)?;
                 }
                 next.version = index;
+                next.change_times.record(index, unix_ms);
                 next.evict_previous_versions(index);
                 *self = next;
                 Ok(index)

@@ -31,7 +31,11 @@ fn link(target: &str) -> Entry {
 }
 
 fn change(steps: Vec<Step>) -> FilesCommand {
-    FilesCommand::Change { set: None, steps }
+    FilesCommand::Change {
+        set: None,
+        steps,
+        unix_ms: None,
+    }
 }
 
 fn put(at: &str, entry: Entry) -> Step {
@@ -277,6 +281,7 @@ fn large_set_is_staged_in_parts() {
     assert_eq!((manifest.len(), manifest.staged().count()), (0, 3));
     let commit = FilesCommand::Change {
         set: Some(set),
+        unix_ms: None,
         steps: vec![extend("b/3")],
     };
     assert_eq!(manifest.apply(4, commit.clone()), Ok(4));

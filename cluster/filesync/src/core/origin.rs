@@ -55,6 +55,7 @@ mod tests {
             };
             FilesCommand::Change {
                 set: None,
+                unix_ms: None,
                 steps: vec![step],
             }
         };

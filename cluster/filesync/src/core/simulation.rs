@@ -198,7 +198,14 @@ impl World {
         let mut next = self.history.last().unwrap().clone();
         let index = u64::try_from(self.history.len()).unwrap();
         // A conflicting change has no effect, as in Raft.
-        let _fits = next.apply(index, FilesCommand::Change { set: None, steps });
+        let _fits = next.apply(
+            index,
+            FilesCommand::Change {
+                set: None,
+                steps,
+                unix_ms: None,
+            },
+        );
         for number in 0..3 {
             let root = path(&format!("whole/{number}"));
             let state = subtree(&manifest_disk(&next), &root);

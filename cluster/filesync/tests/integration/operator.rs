@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use conclave_cluster_state::files::{Entry, PreviousVersion};
 use conclave_filesync::{
-    Expected, FilePath, FileReader, FileSync, FileSyncError, Listing, Modified, Namespace, NewFile,
+    DirectoryRestore, Expected, FilePath, FileReader, FileSync, FileSyncError, Listing, Modified, Namespace, NewFile,
+    RestorePoint,
 };
 
 use crate::support::Cluster;
@@ -28,6 +29,10 @@ impl LargeTree {
 
 #[tonic::async_trait]
 impl Namespace for LargeTree {
+    async fn restore_directory(&self, path: &FilePath, point: RestorePoint) -> Result<DirectoryRestore, FileSyncError> {
+        self.delayed().await.restore_directory(path, point).await
+    }
+
     async fn entry(&self, path: &FilePath) -> Result<Option<Listing>, FileSyncError> {
         Ok(self.files.entry(path))
     }

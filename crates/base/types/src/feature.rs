@@ -61,6 +61,8 @@ pub enum Feature {
     DataNodes,
     /// A node would not report the server of its external database, so no other server could get a majority.
     DatabaseServer,
+    /// A node would not record the times of changes to the resource files.
+    FileChangeTimes,
 }
 
 impl Feature {
@@ -86,7 +88,11 @@ impl Feature {
             | Self::TimelineSkips
             | Self::UsedSecretRecords
             | Self::WarmSessions => 5,
-            Self::ConsulRestarts | Self::ConsulTokens | Self::DataNodes | Self::DatabaseServer => 6,
+            Self::ConsulRestarts
+            | Self::ConsulTokens
+            | Self::DataNodes
+            | Self::DatabaseServer
+            | Self::FileChangeTimes => 6,
         }
     }
 

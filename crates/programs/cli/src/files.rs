@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
-use conclave_filesync::{EntryInfo, Expected, FilePath, FilesClient, Modified};
+use conclave_filesync::{EntryInfo, Expected, FilePath, FilesClient, Modified, RestorePoint};
 use conclave_runtime::clock;
 use serde_json::json;
 
@@ -77,7 +77,8 @@ pub(crate) enum FilesCommand {
         /// Path in the resource directory.
         path: String,
     },
-    /// Restore a previous version of a file.
+    /// Restore a previous version of a file, or a whole directory as it was at a time.
+    #[command(after_help = "Example:\n  conclave files restore global-resources --to-time 2027-01-05T09:30:00Z")]
     Restore {
         #[command(flatten)]
         node: NodeArgs,
@@ -86,6 +87,13 @@ pub(crate) enum FilesCommand {
         /// A version that `versions` lists [default: the previous one].
         #[arg(long)]
         version: Option<u64>,
+        /// Restore everything below the path as it was at this time, such as 2027-01-05T09:30:00Z. Files that were
+        /// created later are removed. Exits with 1 if the earlier version of a file has expired.
+        #[arg(long, conflicts_with = "version")]
+        to_time: Option<jiff::Timestamp>,
+        /// With --to-time, list the changes without making them.
+        #[arg(long, requires = "to_time")]
+        dry_run: bool,
     },
     /// Verify all chunks and files on this node, and repair any damage.
     Scrub(NodeArgs),
@@ -145,7 +153,22 @@ pub(crate) async fn run(command: FilesCommand) -> Result<ExitCode> {
             let versions = connect(&node)?.versions(&path).await?;
             node.print_result(&json!({ "versions": versions }), &format_table(&versions, Some(&path)));
         }
-        FilesCommand::Restore { node, path, version } => {
+        FilesCommand::Restore {
+            node,
+            path,
+            to_time: Some(time),
+            dry_run,
+            ..
+        } => {
+            let point = RestorePoint {
+                time,
+                is_dry_run: dry_run,
+            };
+            return restore_directory(&node, &path, point).await;
+        }
+        FilesCommand::Restore {
+            node, path, version, ..
+        } => {
             let version = connect(&node)?.restore(&parse(&path)?, version).await?;
             print_change(&node, &path, "restored", version);
         }
@@ -160,6 +183,27 @@ fn print_change(node: &NodeArgs, path: &str, action: &str, version: u64) {
         &json!({ "path": path, "version": version }),
         &format!("{path}: {action}, version {version}"),
     );
+}
+
+async fn restore_directory(node: &NodeArgs, path: &str, point: RestorePoint) -> Result<ExitCode> {
+    if point.time > clock::now() {
+        bail!("--to-time: {} is in the future", point.time);
+    }
+    let report = connect(node)?.restore_directory(&parse(path)?, point).await?;
+    let mut lines = Vec::from_iter(report.restored.iter().map(|path| format!("restore {path}")));
+    lines.extend(report.removed.iter().map(|path| format!("remove  {path}")));
+    let unavailable = |path| format!("! {path} stays as it is, because its version of that time is gone");
+    lines.extend(report.unavailable.iter().map(unavailable));
+    lines.push(match report.version {
+        Some(version) => format!("{path}: restored to {}, version {version}", point.time),
+        None => format!("{path}: nothing was changed"),
+    });
+    node.print_result(&serde_json::to_value(&report)?, &lines.join("\n"));
+    Ok(if report.unavailable.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 async fn put(node: &NodeArgs, file: PathBuf, path: &str, expected: Expected) -> Result<()> {

@@ -93,6 +93,14 @@ impl Store {
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 
+    /// Returns the times and trees of the retained versions, oldest first.
+    pub async fn directory_version_times(&self, deployment: i64) -> Result<Vec<(jiff::Timestamp, Value)>, StoreError> {
+        let sql = "SELECT date_trunc('milliseconds', created_at), tree FROM directories.versions
+            WHERE deployment = $1 ORDER BY version";
+        let rows = self.client().await?.read(sql, &[&deployment]).await?;
+        Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+    }
+
     /// Makes every commit that is still in transit outdated.
     pub async fn directory_settle(&self, deployment: i64) -> Result<(), StoreError> {
         let sql = "UPDATE directories.heads SET revision = revision + 1 WHERE deployment = $1";

@@ -1,5 +1,6 @@
 //! The resource files as clients see them: the manifest, with each deployment's two directories mounted in it.
 
+mod directory_restore;
 mod edit;
 mod history;
 mod rules;
@@ -13,8 +14,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_filesync::{
-    Entry, Expected, FileEntry, FilePath, FileReader, FileSyncError, Listing, Namespace, NewFile, PreviousVersion,
-    parse_path,
+    DirectoryRestore, Entry, Expected, FileEntry, FilePath, FileReader, FileSyncError, Listing, Namespace, NewFile,
+    PreviousVersion, RestorePoint, parse_path,
 };
 use conclave_runtime::Retry;
 use conclave_store::DirectoryHead;
@@ -296,5 +297,16 @@ impl Namespace for ResourceTree {
 
     async fn restore(&self, path: &FilePath, version: Option<u64>) -> Result<u64> {
         self.restore_version(path, version).await
+    }
+
+    async fn restore_directory(&self, path: &FilePath, point: RestorePoint) -> Result<DirectoryRestore> {
+        match self.locate_for_change(path).await? {
+            Some(location) => {
+                self.storage
+                    .run(move |storage| location.restore_to(storage, point))
+                    .await
+            }
+            None => self.storage.files.restore_directory(path, point).await,
+        }
     }
 }
