@@ -5,7 +5,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use conclave_net::{HttpsClient, NetError, retry_after};
 use futures::{Stream, StreamExt};
-use http_body_util::{BodyExt, Full, StreamBody};
+use http::HeaderValue;
+use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Body, Frame};
 use object_store::client::{
     ClientOptions, HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
@@ -20,6 +21,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// All retries of a request share its signature, which expires after 15 minutes.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(120);
+const MAX_ERROR_BYTES: usize = 1 << 20;
+/// The headers with credentials for a store, and for the services that provide those of a role.
+const TOKEN_HEADERS: [&str; 3] = ["authorization", "x-amz-security-token", "x-aws-ec2-metadata-token"];
+const MASK: &str = "********";
 
 #[derive(Clone)]
 pub(super) struct Connector(pub(super) HttpsClient);
@@ -43,6 +48,7 @@ impl HttpService for Connector {
         // Request bodies are already in memory, so collecting them is cheap.
         let body = body.collect().await?.to_bytes();
         let timeout = RESPONSE_TIMEOUT + transfer_time(body.len());
+        let tokens = TOKEN_HEADERS.map(|name| parts.headers.get(name).cloned());
         let request = http::Request::from_parts(parts, Full::new(body));
         let response = self.0.send_streaming(request, timeout).await;
         let response = response.map_err(to_http_error)?;
@@ -52,8 +58,29 @@ impl HttpService for Connector {
         {
             tokio::time::sleep(delay.min(MAX_RETRY_AFTER)).await;
         }
+        if response.status().is_client_error() || response.status().is_server_error() {
+            let (parts, incoming) = response.into_parts();
+            let body = StreamBody::new(Box::pin(frames_with_timeout(incoming)));
+            let body = Limited::new(body, MAX_ERROR_BYTES).collect().await;
+            let body =
+                body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, std::io::Error::other(error)))?;
+            let text = without_tokens(&body.to_bytes(), &tokens);
+            return Ok(HttpResponse::from_parts(parts, text.into()));
+        }
         Ok(response.map(|incoming| HttpResponseBody::new(StreamBody::new(Box::pin(frames_with_timeout(incoming))))))
     }
+}
+
+/// Masks the request's tokens in the body of an error, which reaches the log and the status. Amazon repeats them there.
+fn without_tokens(body: &[u8], tokens: &[Option<HeaderValue>]) -> String {
+    let mut text = String::from_utf8_lossy(body).into_owned();
+    for token in tokens.iter().flatten().filter(|token| !token.is_empty()) {
+        // The error for a wrong signature also lists the bytes of the request.
+        let bytes = Vec::from_iter(token.as_bytes().iter().map(|byte| format!("{byte:02x}")));
+        text = text.replace(&*String::from_utf8_lossy(token.as_bytes()), MASK);
+        text = text.replace(&bytes.join(" "), MASK);
+    }
+    text
 }
 
 /// Classifies an error for the retry logic. A request that was not sent is always retried. A request that may have
@@ -84,6 +111,16 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_does_not_repeat_the_session_token() {
+        let body = b"<Token-0>Fwo+</Token-0><CanonicalRequestBytes>3a 46 77 6f 2b 0a</CanonicalRequestBytes>";
+        let text = without_tokens(body, &[None, Some(HeaderValue::from_static("Fwo+"))]);
+        assert_eq!(
+            text,
+            "<Token-0>********</Token-0><CanonicalRequestBytes>3a ******** 0a</CanonicalRequestBytes>"
+        );
+    }
 
     #[tokio::test]
     async fn timeout_is_not_classified_as_connect_error() {
