@@ -1,4 +1,4 @@
-//! The form of the tokens of executions. Only their hashes are stored, so masks recognize them by their prefix.
+//! The form of the tokens of executions and the passwords of agents. Masks recognize them by their prefix.
 
 use std::ops::Range;
 
@@ -16,4 +16,11 @@ pub fn find_all(text: &str) -> impl Iterator<Item = Range<usize>> {
         let length = following.take_while(u8::is_ascii_alphanumeric).count();
         (length >= MIN_RANDOM_LENGTH).then_some(start..random_start + length)
     })
+}
+
+/// Returns the position of a token that may continue beyond the end of these bytes.
+pub fn unfinished_at_end(bytes: &[u8]) -> Option<usize> {
+    let prefix = PREFIX.as_bytes();
+    let earliest = bytes.len().saturating_sub(PREFIX.len() + RANDOM_LENGTH - 1);
+    (earliest..bytes.len()).find(|start| bytes[*start..].starts_with(prefix) || prefix.starts_with(&bytes[*start..]))
 }

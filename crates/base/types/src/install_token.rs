@@ -67,9 +67,14 @@ impl InstallToken {
     /// Replaces the secret of every token in a value by the placeholder.
     pub fn conceal_all(value: &mut Value) {
         for text in Self::strings_in(value) {
-            for token in Self::find_all(text) {
-                token.fill(text, None);
-            }
+            Self::conceal_in(text);
+        }
+    }
+
+    /// Replaces the secret of each token in a text with the placeholder.
+    pub fn conceal_in(text: &mut String) {
+        for token in Self::find_all(text) {
+            token.fill(text, None);
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use conclave_agent_protocol::{AgentSettings, RuntimeSettings, SETUP_TOKEN_PREFIX, SetupResponse};
-use conclave_auth::{new_secret, secret_hash};
+use conclave_auth::{new_execution_token, secret_hash};
 use conclave_messaging::{AgentAccount, topology};
 use conclave_model::{DeploymentId, TenantName};
 use conclave_secrets::{SecretError, Secrets};
@@ -122,7 +122,8 @@ impl AgentManager {
             Some(expected) => (expected.queue.clone(), self.setup(expected).await?.settings.broker_pass),
             None => (
                 format!("{}{}", topology::AGENT_PREFIX, Uuid::new_v4().simple()),
-                new_secret(32).into(),
+                // Every mask recognizes a password of this form.
+                new_execution_token().into(),
             ),
         };
         let settings = config.settings(deployment, queue, password)?;

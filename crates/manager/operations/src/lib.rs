@@ -70,5 +70,6 @@ pub use python::{PythonOptions, SubmittedOperation, Worker, WorkflowChannels, Wo
 pub use sandbox::{
     HiddenDirectory, Limits, Program, Sandbox, SandboxOptions, Sandboxes, TenantAccounts, cgroups_need_delegation,
 };
+pub use scripts::CUT_MARKER;
 pub use services::{OperationServices, Origin, ServiceError};
 pub use suspension::{OperationProcesses, Suspension, thread_states};

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use aho_corasick::{AhoCorasick, AhoCorasickKind};
 use conclave_blueprint::Text;
 use conclave_blueprint::functions::{MASK, secret_parts};
+use conclave_operations::CUT_MARKER;
 use conclave_store::{SecretOrigin, SecretRow};
 use conclave_types::execution_token;
 
@@ -16,6 +17,8 @@ use conclave_types::execution_token;
 pub(super) const MIN_PATTERN_BYTES: usize = 4;
 /// A longer value is matched in pieces, which bounds the work at each position of the text.
 const MAX_PATTERN_BYTES: usize = 128;
+/// An error quotes the ends of two streams. Each cut costs a pass over all patterns.
+const MAX_CUTS: usize = 4;
 const MAX_PATTERNS: usize = 500_000;
 /// The maximum total size of the values.
 pub(super) const MAX_VALUE_BYTES: i64 = 32 << 20;
@@ -142,6 +145,47 @@ impl Matcher {
         })
     }
 
+    /// Returns the length of the longest start of a pattern with which the text ends.
+    fn partial_match_at_end(&self, text: &[u8]) -> usize {
+        let starts_a_pattern = |length: &usize| {
+            let end = &text[text.len() - length..];
+            let next = self.patterns.partition_point(|pattern| *pattern.bytes < *end);
+            self.patterns
+                .get(next)
+                .is_some_and(|pattern| pattern.bytes.starts_with(end))
+        };
+        (1..=text.len().min(MAX_PATTERN_BYTES))
+            .rfind(starts_a_pattern)
+            .unwrap_or(0)
+    }
+
+    /// Returns the length of the longest end of a pattern with which the text starts.
+    fn partial_match_at_start(&self, text: &[u8]) -> usize {
+        let overlap = |pattern: &Pattern| {
+            let ends = (1..pattern.bytes.len()).map(|start| &pattern.bytes[start..]);
+            ends.into_iter()
+                .find(|end| text.starts_with(end))
+                .map_or(0, <[u8]>::len)
+        };
+        self.patterns.iter().map(overlap).max().unwrap_or(0)
+    }
+
+    /// Returns the parts of secrets next to the places where the manager has cut a long output.
+    fn matches_at_cuts(&self, text: &str) -> Vec<Range<usize>> {
+        let mut ranges = Vec::new();
+        if let Some(before) = text.strip_suffix(CUT_MARKER) {
+            let start = before.len() - self.partial_match_at_end(before.as_bytes());
+            ranges.push(text.floor_char_boundary(start)..before.len());
+        }
+        for (position, _) in text.match_indices(CUT_MARKER).take(MAX_CUTS) {
+            let start = position + CUT_MARKER.len();
+            let end = start + self.partial_match_at_start(&text.as_bytes()[start..]);
+            ranges.push(start..text.ceil_char_boundary(end));
+        }
+        ranges.retain(|range| !range.is_empty());
+        ranges
+    }
+
     fn longest_prefix_of(&self, mut text: &[u8]) -> Option<&Pattern> {
         loop {
             let after = self.patterns.partition_point(|pattern| *pattern.bytes <= *text);
@@ -166,6 +210,7 @@ pub(super) fn replace_all(matchers: &[Arc<Matcher>], text: &mut String) {
         if let Some(notice) = matcher.notice {
             return notice.clone_into(text);
         }
+        ranges.extend(matcher.matches_at_cuts(text));
         for (start, pattern) in matcher.matches(text) {
             // A piece of a long value can begin or end within a character.
             let end = text.ceil_char_boundary(start + pattern.bytes.len());
@@ -201,6 +246,18 @@ fn push_merged(ranges: &mut Vec<Range<usize>>, next: Range<usize>) {
 #[cfg(test)]
 mod tests {
     use super::super::tests::mask_of;
+
+    #[test]
+    fn both_parts_of_a_secret_are_masked_wherever_its_line_is_cut() {
+        let secret = "correct horse";
+        let mask = mask_of(&[secret]);
+        for cut in 1..secret.len() {
+            let (start, end) = secret.split_at(cut);
+            assert_eq!(*mask.text(format!("<{start}[...]")), "<********[...]");
+            assert_eq!(*mask.text(format!("[...]{end}>")), "[...]********>");
+        }
+        assert_eq!(*mask.text("[...]>plain<[...]".into()), "[...]>plain<[...]");
+    }
 
     #[test]
     fn a_matcher_takes_a_few_times_the_size_of_its_values() {

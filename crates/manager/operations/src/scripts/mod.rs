@@ -29,6 +29,7 @@ use crate::session::Session;
 use crate::termination::is_machine_shutting_down;
 use crate::{context, files};
 use inputs::{ScriptInputs, ScriptSource};
+pub use output::CUT_MARKER;
 use output::{Tail, consume};
 use process::{RunningProcess, ScriptExit, ScriptWatcher, Spawner};
 use supervisor::ScriptSpec;

@@ -3,6 +3,7 @@
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use conclave_types::execution_token;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_util::sync::CancellationToken;
@@ -11,6 +12,8 @@ use super::process::read_available;
 
 /// Maximum length of a log line. Longer lines are split.
 const MAX_LINE_BYTES: usize = 64 * 1024;
+/// Stands where a text was cut. The mask looks for the parts of secrets on both sides of it.
+pub const CUT_MARKER: &str = "[...]";
 /// The number of output bytes that an error message includes. The tail is kept because it usually explains the failure.
 const TAIL_BYTES: usize = 64 * 1024;
 /// Maximum time to keep reading after the script exits, in case background processes keep writing.
@@ -32,11 +35,27 @@ impl LineSplitter {
                 continue;
             }
             if self.partial.len() == MAX_LINE_BYTES {
-                lines.push(self.end_line());
+                lines.push(self.cut_line());
             }
             self.partial.push(*byte);
         }
         lines
+    }
+
+    /// Ends a line that is too long. The cut splits neither a character nor the token of an execution.
+    fn cut_line(&mut self) -> String {
+        let unfinished_character = self
+            .partial
+            .utf8_chunks()
+            .last()
+            .map_or(0, |chunk| chunk.invalid().len());
+        let token_start = execution_token::unfinished_at_end(&self.partial);
+        let rest = self
+            .partial
+            .split_off(token_start.unwrap_or(self.partial.len() - unfinished_character));
+        let line = self.end_line() + CUT_MARKER;
+        self.partial = [CUT_MARKER.as_bytes(), &rest].concat();
+        line
     }
 
     fn end_line(&mut self) -> String {
@@ -70,7 +89,15 @@ impl Tail {
     /// Returns the text, prefixed with `[...]` if it was truncated.
     pub(crate) fn into_text(self) -> String {
         let text = String::from_utf8_lossy(&Vec::from(self.bytes)).into_owned();
-        if self.truncated { format!("[...]{text}") } else { text }
+        if !self.truncated {
+            return text;
+        }
+        // The mask would not recognize the end of a token, or what follows the rest of a character.
+        let rest = text.trim_start_matches(char::REPLACEMENT_CHARACTER);
+        let token_length = execution_token::PREFIX.len() + execution_token::RANDOM_LENGTH;
+        let is_token_byte = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+        let partial_token = rest.bytes().take(token_length).take_while(is_token_byte).count();
+        format!("{CUT_MARKER}{}", &rest[partial_token..])
     }
 }
 
@@ -143,11 +170,27 @@ mod tests {
     }
 
     #[test]
+    fn a_long_line_is_cut_outside_of_tokens_and_characters() {
+        let token = format!(
+            "{}{}",
+            execution_token::PREFIX,
+            "a".repeat(execution_token::RANDOM_LENGTH)
+        );
+        for unit in [token.as_str(), "€"] {
+            for inside in 1..unit.len() {
+                let padding = "x".repeat(MAX_LINE_BYTES - inside);
+                let lines = LineSplitter::default().push(format!("{padding}{unit}\n").as_bytes());
+                assert_eq!(lines, [padding + CUT_MARKER, format!("{CUT_MARKER}{unit}")]);
+            }
+        }
+    }
+
+    #[test]
     fn tail_keeps_the_last_bytes() {
         let mut tail = Tail::default();
         tail.push(&vec![b'x'; TAIL_BYTES]);
         tail.push(b"end");
         let text = tail.into_text();
-        assert!(text.starts_with("[...]x") && text.ends_with("end") && text.len() == TAIL_BYTES + 5);
+        assert!(text.starts_with("[...]x") && text.ends_with("end") && text.len() <= TAIL_BYTES + 5);
     }
 }
