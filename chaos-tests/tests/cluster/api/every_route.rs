@@ -12,10 +12,10 @@ use conclave_rest::Access;
 use conclave_store::NewToken;
 use serde_json::{Map, Value, json};
 
-const PASSWORD: &str = "long-enough-1";
+pub(super) const PASSWORD: &str = "long-enough-1";
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MARKER: &str = "marker-5f2c";
-const DEPLOYMENT: &str = "shop-berlin";
+pub(super) const DEPLOYMENT: &str = "shop-berlin";
 const SCRIPT_INPUTS: &str = "inputs: {PASSWORD: {get_input: password}, UPPER: {string_upper: {get_input: password}}}";
 const SCRIPT: &str =
     "#!/bin/sh\necho $PASSWORD $UPPER\nctx instance runtime-properties state \"password=$PASSWORD $UPPER\"";
@@ -52,7 +52,7 @@ pub(super) async fn member(test: &TestCluster, tenant: &str, role: &str) -> Api 
 
 /// Creates one object of each kind, with a hidden secret in every place that accepts one. Returns the generated IDs by
 /// the first component of their routes.
-async fn create_objects(admin: &Api, visibility: &str) -> BTreeMap<&'static str, Value> {
+pub(super) async fn create_objects(admin: &Api, visibility: &str) -> BTreeMap<&'static str, Value> {
     let send = async |request: &str, mut body: Value| {
         body["visibility"] = visibility.into();
         admin.send(request, body).await
@@ -145,12 +145,13 @@ async fn plant_credentials(admin: &Api) {
     }
 }
 
-struct Request {
-    method: String,
+#[derive(Clone)]
+pub(super) struct Request {
+    pub(super) method: String,
     /// The path with its parameters in braces.
-    route: String,
-    url: String,
-    body: Value,
+    pub(super) route: String,
+    pub(super) url: String,
+    pub(super) body: Value,
 }
 
 fn example(name: &str, schema: &Value) -> Value {
@@ -167,7 +168,7 @@ fn example(name: &str, schema: &Value) -> Value {
 }
 
 /// Returns a request for each route: with its required fields, and with all that have an example.
-async fn requests(admin: &Api, ids: &BTreeMap<&str, Value>) -> Vec<Request> {
+pub(super) async fn requests(admin: &Api, ids: &BTreeMap<&str, Value>) -> Vec<Request> {
     let document = admin.0.get("/api/openapi.json").await.unwrap();
     let document = document.body;
     let mut requests = Vec::new();
@@ -218,7 +219,7 @@ async fn requests(admin: &Api, ids: &BTreeMap<&str, Value>) -> Vec<Request> {
     requests
 }
 
-async fn send(client: &RestClient, request: &Request) -> (u16, String) {
+pub(super) async fn send(client: &RestClient, request: &Request) -> (u16, String) {
     let body = if request.body.is_null() {
         String::new()
     } else {
@@ -246,7 +247,7 @@ async fn api_token(api: &Api) -> RestClient {
 }
 
 /// Starts an execution that does not end. Returns its ID, and a client with the token that its script has.
-async fn running_execution(api: &Api) -> (Value, RestClient) {
+pub(super) async fn running_execution(api: &Api) -> (Value, RestClient) {
     let create = json!({"implementation": "wait.sh", "executor": "central_deployment_agent"});
     let node =
         json!({"type": "cloudify.nodes.Root", "interfaces": {"cloudify.interfaces.lifecycle": {"create": create}}});
@@ -291,13 +292,13 @@ async fn hook_token(test: &TestCluster, execution: &Value) -> RestClient {
 }
 
 /// The output of every stream route for one user.
-struct Streams {
+pub(super) struct Streams {
     files: Vec<PathBuf>,
     _clients: Vec<tokio::process::Child>,
 }
 
 impl Streams {
-    async fn open(test: &TestCluster, user: &str) -> Self {
+    pub(super) async fn open(test: &TestCluster, user: &str) -> Self {
         let mut files = Vec::new();
         let mut clients = Vec::new();
         for route in conclave_rest::routes()
@@ -330,7 +331,7 @@ impl Streams {
     }
 
     /// Returns all that has arrived, once it contains `expected`.
-    async fn text_until(&self, expected: &str) -> String {
+    pub(super) async fn text_until(&self, expected: &str) -> String {
         wait_for(expected, TIMEOUT, || async {
             let text: String = self
                 .files

@@ -32,7 +32,7 @@ const FETCH_LINKS: &str = "
 impl Browser {
     /// Follows every link that the current user is offered, and returns the pages visited. Links that differ only in a
     /// filter count as one page.
-    fn crawl(&self) -> BTreeSet<String> {
+    pub(crate) fn crawl(&self) -> BTreeSet<String> {
         let mut seen = BTreeSet::new();
         let mut next = vec![TENANT.to_owned()];
         while let Some(page) = next.pop() {

@@ -149,6 +149,7 @@ declare_keys! {
         status_contract: LIVE,
         trusted_proxies: LIVE => unordered,
         data_dir: NODE,
+        request_memory: NODE,
         postgres_bin_dir: NODE,
         rabbitmq_dir: NODE,
         log: NODE,

@@ -120,6 +120,9 @@ fn validate(config: &NodeConfig) -> Result<(), String> {
             ));
         }
     }
+    if config.request_memory.is_some_and(|memory| memory < 64) {
+        return Err("request_memory must be at least 64".into());
+    }
     if config.operations.process_memory < 64 || config.operations.processes < 64 {
         return Err("operations: process_memory and processes must be at least 64".into());
     }

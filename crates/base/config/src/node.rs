@@ -80,6 +80,10 @@ pub struct NodeConfig {
     /// address.
     #[serde(default)]
     pub trusted_proxies: Vec<IpAddr>,
+    /// The memory for the bodies, responses and evaluations of all requests, in MB. One user can use half of it. The
+    /// default is a quarter of the machine's memory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_memory: Option<u64>,
     /// Directories of PostgreSQL's programs, separated by `:`. By default they are found where Debian, Red Hat and
     /// SUSE install them. A node runs the version that wrote its data, and creates new data with the last one
     /// listed.

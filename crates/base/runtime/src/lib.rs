@@ -17,6 +17,7 @@ pub mod isolation;
 pub mod job;
 mod keyed_semaphore;
 mod live;
+mod memory_pool;
 mod poll_monitor;
 pub mod process;
 pub mod progress;
@@ -34,6 +35,7 @@ pub use disk::{Inodes, PacedWriter, RESERVE_BYTES, SyncPacer, TempWorkDir, free_
 pub use failure_timeout::{FailureTimeout, set_timeout_scale, timeout_scale};
 pub use keyed_semaphore::KeyedSemaphore;
 pub use live::Live;
+pub use memory_pool::{MemoryPool, MemoryShortage, Payer, Reservation};
 pub use poll_monitor::{SlowPolls, Watched, watched};
 pub use retry::Retry;
 pub use runtime_kind::RuntimeKind;

@@ -40,7 +40,7 @@ pub use directory_resolver::DirectoryResolver;
 pub use error::BlueprintError;
 pub use error_class::ErrorClass;
 pub use example::EXAMPLE;
-pub use memory_budget::MemoryBudget;
+pub use memory_budget::{MemoryBudget, SharedMemory};
 pub use parse::{ParseOptions, Validation, parse, parse_with, validate};
 pub use plan::Plan;
 pub use resolver::{Import, PluginMetadata, PluginVersionRule, Resolver, StoredPlugin};

@@ -17,6 +17,8 @@ pub(crate) const VALUE_BYTES: usize = 96;
 pub(crate) const ENTRY_BYTES: usize = 128;
 /// The hash table of a mapping that is not empty.
 const TABLE_BYTES: usize = 256;
+/// Shared memory is taken in steps, because each one needs a lock.
+const MIN_SHARED_STEP: usize = 16 << 10;
 
 /// The memory that one task may still allocate. After one charge has failed, all further charges fail.
 #[derive(Debug)]
@@ -25,6 +27,35 @@ pub struct MemoryBudget {
     subject: &'static str,
     limit: usize,
     used: AtomicUsize,
+    shared: Option<SharedPart>,
+}
+
+/// Memory that a task shares with others.
+pub trait SharedMemory: std::fmt::Debug + Send + Sync {
+    /// Takes further bytes for the task, and returns whether they were available.
+    fn take(&self, bytes: usize) -> bool;
+}
+
+/// The part of the shared memory that a budget has taken.
+#[derive(Debug)]
+struct SharedPart {
+    memory: Box<dyn SharedMemory>,
+    taken: AtomicUsize,
+}
+
+impl SharedPart {
+    fn grow_to(&self, bytes: usize) -> bool {
+        let taken = self.taken.load(Ordering::Relaxed);
+        if bytes <= taken {
+            return true;
+        }
+        let step = (bytes - taken).max(MIN_SHARED_STEP);
+        let is_available = self.memory.take(step);
+        if is_available {
+            self.taken.fetch_add(step, Ordering::Relaxed);
+        }
+        is_available
+    }
 }
 
 impl MemoryBudget {
@@ -53,7 +84,18 @@ impl MemoryBudget {
             subject,
             limit: mebibytes << 20,
             used: AtomicUsize::new(0),
+            shared: None,
         }
+    }
+
+    /// Lets a charge also fail if this memory is exhausted.
+    #[must_use]
+    pub fn within(mut self, memory: impl SharedMemory + 'static) -> Self {
+        self.shared = Some(SharedPart {
+            memory: Box::new(memory),
+            taken: AtomicUsize::new(0),
+        });
+        self
     }
 
     pub fn used(&self) -> usize {
@@ -113,7 +155,8 @@ impl MemoryBudget {
 
     /// Checks that `bytes` would fit, without charging for them.
     pub(crate) fn check_room(&self, bytes: usize) -> Result<(), BlueprintError> {
-        if self.used().saturating_add(bytes) > self.limit {
+        let needed = self.used().saturating_add(bytes);
+        if needed > self.limit || self.shared.as_ref().is_some_and(|shared| !shared.grow_to(needed)) {
             return Err(self.limit_error());
         }
         Ok(())

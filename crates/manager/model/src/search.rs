@@ -79,6 +79,8 @@ pub struct NodeType {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ScalingGroup {
     pub deployment_id: DeploymentId,
+    #[serde(default)]
+    pub tenant_name: crate::TenantName,
     pub name: String,
     pub members: Value,
     pub properties: Value,
@@ -87,6 +89,8 @@ pub struct ScalingGroup {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct DeclaredCapabilities {
     pub deployment_id: DeploymentId,
+    #[serde(default)]
+    pub tenant_name: crate::TenantName,
     /// Objects with one entry each.
     pub capabilities: Vec<JsonObject>,
 }

@@ -11,15 +11,16 @@ use axum::{Json, Router};
 use conclave_agent_manager::AgentManagerError;
 use conclave_agent_protocol::{Heartbeat, HeartbeatResponse, PROGRAM, TaskRequest};
 use conclave_auth::secret_hash;
+use conclave_runtime::{Payer, Reservation};
 use conclave_services::{Error, Result};
 use conclave_store::{AgentRow, RemoteTask, StoreError};
 use conclave_types::Credential;
 use serde_json::{Value, json};
 use tokio_util::io::ReaderStream;
 
-use crate::body_budget::{Charge, Payer};
 use crate::error::Rejection;
 use crate::input::{header_str, query_pairs};
+use crate::request_memory::read_body;
 use crate::state::RestState;
 
 /// Maximum size of a task request. The result of an operation can be up to 32 MiB.
@@ -161,7 +162,8 @@ impl FromRequestParts<RestState> for TaskCaller {
 }
 
 async fn task(State(state): State<RestState>, caller: TaskCaller, body: Body) -> Result<Bytes, Rejection> {
-    let (request, _charge) = read_task_request(&state, Payer::Tenant(caller.agent.tenant.to_string()), body).await?;
+    let (request, _reservation) =
+        read_task_request(&state, Payer::Tenant(caller.agent.tenant.to_string()), body).await?;
     Ok(state
         .executor
         .serve_task(Some(&caller.agent), &caller.task, caller.token.expose(), request)
@@ -173,9 +175,10 @@ pub(crate) async fn read_task_request(
     state: &RestState,
     payer: Payer,
     body: Body,
-) -> Result<(TaskRequest, Charge<'_>)> {
-    let (bytes, charge) = state.bodies.read(payer, body, TASK_BYTES_MAX).await?;
+) -> Result<(TaskRequest, Reservation)> {
+    let reservation = state.memory.reserve(payer);
+    let bytes = read_body(&reservation, body, TASK_BYTES_MAX).await?;
     let request = serde_json::from_slice(&bytes)
         .map_err(|error| Error::bad_request(format!("the request is invalid: {error}")))?;
-    Ok((request, charge))
+    Ok((request, reservation))
 }

@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use conclave_model::{ErrorBody, ErrorCode};
 use conclave_services::Error;
 
+use crate::request_memory::MemoryBusy;
 use crate::retry::DatabaseUnavailable;
 
 /// Marks the response to a request that was rejected because this node has too many others.
@@ -50,6 +51,9 @@ impl IntoResponse for Rejection {
         }
         if error.is_overloaded {
             response.extensions_mut().insert(Overloaded);
+        }
+        if error.is_memory_busy {
+            response.extensions_mut().insert(MemoryBusy);
         }
         if error.is_database_unavailable {
             response.extensions_mut().insert(DatabaseUnavailable);

@@ -6,10 +6,12 @@ use axum::extract::{Request, State};
 use axum::http::{Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
+use conclave_runtime::Reservation;
 use conclave_services::{Error, Result};
 use serde_json::{Value, json};
 
 use crate::error::Rejection;
+use crate::request_memory::parsed_size;
 
 /// The lists of version 1, which have no envelope and no pagination.
 const V1_LISTS: [&str; 6] = [
@@ -74,11 +76,15 @@ pub(crate) async fn convert_response(
     if !response.status().is_success() {
         return Ok(response);
     }
-    let body = to_bytes(response.into_body(), usize::MAX)
+    let (parts, body) = response.into_parts();
+    let body = to_bytes(body, usize::MAX)
         .await
         .map_err(|error| Error::internal(error.to_string()))?;
+    if let Some(reservation) = parts.extensions.get::<Reservation>() {
+        reservation.resize(parsed_size(&body))?;
+    }
     let converted = conclave_runtime::compute(move || {
-        serde_json::from_slice(&body).map(|value| Json(convert(value)).into_response())
+        serde_json::from_slice(&body).map(|value| (parts.extensions, Json(convert(value))).into_response())
     });
     Ok(converted.await??)
 }

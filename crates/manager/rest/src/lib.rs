@@ -12,7 +12,6 @@ mod audit;
 mod audit_fields;
 mod authentication;
 mod bigint;
-mod body_budget;
 mod error;
 mod idempotency;
 mod input;
@@ -25,6 +24,8 @@ mod maintenance;
 mod object;
 mod openapi;
 mod reply;
+mod request_memory;
+mod response_objects;
 mod retry;
 mod routes;
 mod stale_reads;
@@ -42,7 +43,6 @@ use axum::middleware::{from_fn, from_fn_with_state, map_response};
 pub use admission::Admission;
 pub use agent_api::agent_router;
 pub use audit_fields::{Audit, AuditField, Disclosure};
-pub use body_budget::BodyBudget;
 pub use error::Overloaded;
 pub use list_cache::ListCache;
 pub use openapi::openapi;
@@ -76,6 +76,7 @@ pub fn router(state: RestState) -> Router {
         .method_not_allowed_fallback(unsupported::wrong_method)
         .layer(map_response(error::convert_to_json))
         .layer(map_response(bigint::expand_big_integers))
-        .layer(from_fn(retry::retry_reads));
+        .layer(from_fn(retry::retry_reads))
+        .layer(from_fn_with_state(state.clone(), request_memory::limit_reads));
     traced(router.with_state(state))
 }

@@ -6,7 +6,7 @@ use axum::http::Method;
 use conclave_model::{List, ListMetadata, ListOptions, Pagination, Strictness, parse_bool};
 use conclave_runtime::compute;
 use conclave_services::{Error, Result, Session, rules};
-use conclave_store::{JsonText, ListQuery, NestedItem, Operator, Page, PublicView, Resource, TenantScope, View};
+use conclave_store::{JsonText, ListQuery, NestedItem, Operator, Page, Resource, TenantScope, View};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use unicode_normalization::UnicodeNormalization;
@@ -18,8 +18,6 @@ use crate::reply::{Include, Model, Rendered};
 
 /// Default page size for events, which is ten times the usual default.
 const EVENTS_PAGE_SIZE: i64 = 10_000;
-/// Pages up to this size serialize within milliseconds, so they are serialized on the request's thread.
-const INLINE_SERIALIZE_BYTES_MAX: usize = 512 << 10;
 
 /// A page of a list as a response.
 pub(crate) type Listed<T> = Result<Rendered<List<T>>>;
@@ -180,7 +178,7 @@ impl<T: View> Selection<T> {
         T: Model,
     {
         let mut query = self.resolve(session).await?;
-        query.fields = self.include::<T>()?.fields().map(<[String]>::to_vec);
+        query.fields = self.include::<T>()?.stored_fields::<T>();
         if let Some(fields) = &mut query.fields {
             fields.extend(needed.iter().map(|field| (*field).to_owned()));
         }
@@ -209,59 +207,29 @@ impl<T: View> Selection<T> {
 
     /// Responds with typed items.
     pub(crate) async fn respond<I: Model>(&self, page: Page<I>) -> Listed<I> {
-        let include = self.include::<I>()?;
-        let envelope = self.envelope(&page)?;
-        Ok(Rendered::from_json(
-            compute(move || envelope(&mut page.items.iter().map(|item| include.render(item)))).await??,
-        ))
+        let serialize = move || page.try_map(|item| JsonText::of(&item));
+        self.respond_unparsed(compute(serialize).await??)
     }
 
-    /// Responds with objects as the database serialized them. If `convert` is set, they pass through their type first.
-    pub(crate) async fn respond_unparsed(&self, page: Page<JsonText>, convert: Option<fn(T) -> T>) -> Listed<T>
-    where
-        T: Model,
-    {
-        let include = self.include::<T>()?;
-        let envelope = self.envelope(&page)?;
-        let bytes: usize = page.items.iter().map(|JsonText(text)| text.len()).sum();
-        let render = move |item: JsonText| match convert {
-            Some(convert) => include.render(&convert(item.decode()?)),
-            None => include.select(item.0),
-        };
-        let write = move || envelope(&mut page.items.into_iter().map(render));
-        Ok(Rendered::from_json(if bytes > INLINE_SERIALIZE_BYTES_MAX {
-            compute(write).await??
-        } else {
-            write()?
-        }))
-    }
-
-    /// Returns a function that wraps the page's serialized items in the list envelope.
-    fn envelope<I>(
-        &self,
-        page: &Page<I>,
-    ) -> Result<impl FnOnce(&mut dyn Iterator<Item = Result<String>>) -> Result<String> + use<T, I>> {
+    /// Responds with objects as the database serialized them.
+    pub(crate) fn respond_unparsed<I: Model>(&self, page: Page<JsonText>) -> Listed<I> {
         let pagination = Pagination {
             total: page.total,
             size: self.size,
             offset: self.query.offset,
         };
-        let metadata = serde_json::to_string(&ListMetadata {
+        let metadata = ListMetadata {
             pagination,
             filtered: page.filtered,
-        })?;
-        Ok(move |items: &mut dyn Iterator<Item = Result<String>>| {
-            let items = items.collect::<Result<Vec<_>>>()?.join(",");
-            Ok([r#"{"items":["#, &items, r#"],"metadata":"#, &metadata, "}"].concat())
-        })
+        };
+        let envelope = serde_json::json!({"metadata": metadata});
+        Ok(Rendered::page::<I>(page.items, self.include::<I>()?, &envelope))
     }
 }
 
 /// Returns a page of the resources that the caller can see.
-pub(crate) async fn list<T: PublicView + Model>(session: &Session, selection: Selection<T>) -> Listed<T> {
-    selection
-        .respond_unparsed(selection.fetch_included(session).await?, None)
-        .await
+pub(crate) async fn list<T: View + Model>(session: &Session, selection: Selection<T>) -> Listed<T> {
+    selection.respond_unparsed(selection.fetch_included(session).await?)
 }
 
 /// The parameters of a list that does not come from the database.

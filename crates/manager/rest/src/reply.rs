@@ -12,24 +12,34 @@ use axum::body::Body;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use conclave_filesync::FileReader;
-use conclave_model::{ErrorCode, fields_of, non_empty, schema_of};
+use conclave_model::{ErrorCode, List, fields_of, non_empty, schema_of};
 use conclave_runtime::compute;
-use conclave_services::{Error, Result, Session};
+use conclave_services::{Error, ObjectMask, Result, Session};
+use conclave_store::JsonText;
 use futures::{Stream, StreamExt};
 use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
 use tokio_util::io::ReaderStream;
 use zip::ZipWriter;
 use zip::result::ZipResult;
 
 use crate::openapi::OperationDescription;
+use crate::response_objects::ResponseObjects;
 
 pub(crate) trait Reply: Send + 'static {
     /// `include` is the `_include` parameter of a GET request, if no argument has taken it.
-    fn respond(self, include: Option<&str>) -> Result<Response>;
+    fn render(self, include: Option<&str>) -> Result<Rendering>;
 
     fn describe(operation: &mut OperationDescription<'_>);
+}
+
+/// A handler's result on its way to the client.
+pub(crate) enum Rendering {
+    /// A response that contains no object of a deployment.
+    Complete(Response),
+    Objects(ResponseObjects),
 }
 
 /// A type that can be sent as JSON.
@@ -42,26 +52,27 @@ fn is_unit<T: 'static>() -> bool {
 }
 
 impl<T: Model> Reply for T {
-    fn respond(self, include: Option<&str>) -> Result<Response> {
+    fn render(self, include: Option<&str>) -> Result<Rendering> {
         if is_unit::<T>() {
-            return Ok(StatusCode::NO_CONTENT.into_response());
+            return Ok(Rendering::Complete(StatusCode::NO_CONTENT.into_response()));
         }
-        let Some(include) = include else {
-            return Ok(Json(self).into_response());
-        };
+        let mask = ObjectMask::of::<T>();
+        if include.is_none() && mask.is_none() {
+            return Ok(Rendering::Complete(Json(self).into_response()));
+        }
+        let json = JsonText::of(&self)?;
+        if !T::schema_name().starts_with("List_of_") {
+            return Ok(Rendered::<T>::object(json, Include::of::<T>(include)?).0);
+        }
         // A complete list applies the parameter to its items.
-        let Some(item) = schema_of::<T>()
-            .pointer("/properties/items/items")
-            .filter(|_| T::schema_name().starts_with("List_of_"))
-        else {
-            return Include::of::<T>(Some(include))?.render(&self).map(json_response);
-        };
-        let include = Include::with_schema(item, Some(include))?;
-        let mut list = serde_json::to_value(self)?;
-        for item in list["items"].as_array_mut().into_iter().flatten() {
-            *item = serde_json::from_str(&include.render(item)?)?;
-        }
-        Ok(Json(list).into_response())
+        let list: List<&RawValue> = serde_json::from_str(&json.0)?;
+        let objects = list.items.iter().map(|item| JsonText(item.get().to_owned()));
+        Ok(Rendering::Objects(ResponseObjects {
+            objects: objects.collect(),
+            include: Include::with_schema(&schema_of::<T>()["properties"]["items"]["items"], include)?,
+            mask,
+            envelope: Some(json!({"metadata": list.metadata}).to_string()),
+        }))
     }
 
     fn describe(operation: &mut OperationDescription<'_>) {
@@ -83,7 +94,7 @@ pub(crate) struct GetOptions {
 }
 
 /// The fields that the parameter `_include` selects.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Include(Option<Vec<String>>);
 
 impl Include {
@@ -107,6 +118,20 @@ impl Include {
         self.0.as_deref()
     }
 
+    /// Returns the fields of a `T` that the database must build, or `None` for all.
+    pub(crate) fn stored_fields<T: Model>(&self) -> Option<Vec<String>> {
+        let mut fields = self.0.clone()?;
+        if let Some(mask) = ObjectMask::of::<T>().filter(|mask| self.selects_masked_field(mask)) {
+            fields.extend(mask.required_fields().map(str::to_owned));
+        }
+        Some(fields)
+    }
+
+    pub(crate) fn selects_masked_field(&self, mask: &ObjectMask) -> bool {
+        self.fields()
+            .is_none_or(|fields| fields.iter().any(|field| mask.covers(field)))
+    }
+
     /// Returns whether there is a parameter, and it names none of these fields.
     pub(crate) fn omits(&self, fields: &[&str]) -> bool {
         fields.iter().all(|field| self.names(field) == Some(false))
@@ -124,7 +149,7 @@ impl Include {
     /// Keeps the selected fields of a JSON object, without parsing their values. A missing one becomes null.
     pub(crate) fn select(&self, object: String) -> Result<String> {
         let Some(fields) = &self.0 else { return Ok(object) };
-        let object: HashMap<&str, &serde_json::value::RawValue> = serde_json::from_str(&object)?;
+        let object: HashMap<&str, &RawValue> = serde_json::from_str(&object)?;
         let selected: BTreeMap<_, _> = fields.iter().map(|name| (name, object.get(name.as_str()))).collect();
         Ok(serde_json::to_string(&selected)?)
     }
@@ -135,15 +160,40 @@ pub(crate) fn json_response(text: String) -> Response {
 }
 
 /// A `T` that the handler has already serialized, or that it sends with its own status.
-pub(crate) struct Rendered<T>(Response, PhantomData<T>);
+pub(crate) struct Rendered<T>(Rendering, PhantomData<T>);
 
 impl<T> Rendered<T> {
+    /// Sends one object, which must have the [`Include::stored_fields`].
+    pub(crate) fn object(object: JsonText, include: Include) -> Self
+    where
+        T: Model,
+    {
+        let objects = ResponseObjects {
+            objects: vec![object],
+            include,
+            mask: ObjectMask::of::<T>(),
+            envelope: None,
+        };
+        Self(Rendering::Objects(objects), PhantomData)
+    }
+
+    /// Sends a page whose items are of type `I`. `envelope` has the other fields of the response.
+    pub(crate) fn page<I: Model>(items: Vec<JsonText>, include: Include, envelope: &Value) -> Self {
+        let objects = ResponseObjects {
+            objects: items,
+            include,
+            mask: ObjectMask::of::<I>(),
+            envelope: Some(envelope.to_string()),
+        };
+        Self(Rendering::Objects(objects), PhantomData)
+    }
+
     pub(crate) fn from_json(text: String) -> Self {
         Self::from_response(json_response(text))
     }
 
     pub(crate) fn from_response(response: impl IntoResponse) -> Self {
-        Self(response.into_response(), PhantomData)
+        Self(Rendering::Complete(response.into_response()), PhantomData)
     }
 
     /// Sends `value` with `status`. Without a value, the response has no body and the status `otherwise`.
@@ -156,7 +206,10 @@ impl<T> Rendered<T> {
 }
 
 impl<T: Model> Reply for Rendered<T> {
-    fn respond(self, _: Option<&str>) -> Result<Response> {
+    fn render(self, _: Option<&str>) -> Result<Rendering> {
+        if matches!(self.0, Rendering::Complete(_)) && ObjectMask::of::<T>().is_some() {
+            return Err(Error::internal("the route would bypass the mask of a deployment"));
+        }
         Ok(self.0)
     }
 
@@ -213,8 +266,8 @@ impl Download {
 }
 
 impl Reply for Download {
-    fn respond(self, _: Option<&str>) -> Result<Response> {
-        Ok(self.0)
+    fn render(self, _: Option<&str>) -> Result<Rendering> {
+        Ok(Rendering::Complete(self.0))
     }
 
     fn describe(operation: &mut OperationDescription<'_>) {
@@ -232,14 +285,14 @@ impl EventStream {
 }
 
 impl Reply for EventStream {
-    fn respond(self, _: Option<&str>) -> Result<Response> {
+    fn render(self, _: Option<&str>) -> Result<Rendering> {
         let headers = [
             (header::CONTENT_TYPE, "text/event-stream"),
             (header::CACHE_CONTROL, "no-store"),
             // nginx would otherwise hold back events until its buffer is full.
             (header::HeaderName::from_static("x-accel-buffering"), "no"),
         ];
-        Ok((headers, self.0).into_response())
+        Ok(Rendering::Complete((headers, self.0).into_response()))
     }
 
     fn describe(operation: &mut OperationDescription<'_>) {

@@ -11,6 +11,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
 use conclave_auth::Permission;
 use conclave_model::{ErrorCode, parse_bool};
+use conclave_runtime::Payer;
 use conclave_services::{Result, Session};
 use conclave_store::request_transaction;
 use futures::future::BoxFuture;
@@ -21,11 +22,11 @@ use crate::admission::Writer;
 use crate::audit::PendingAuditRecord;
 use crate::audit_fields::Audit;
 use crate::authentication::authenticate;
-use crate::body_budget::Payer;
 use crate::error::Rejection;
 use crate::input::{Incoming, Input, query_pairs};
 use crate::openapi::OperationDescription;
-use crate::reply::Reply;
+use crate::reply::{Rendering, Reply};
+use crate::request_memory::{read_body, serve_read};
 use crate::retry::retry_rolled_back;
 use crate::stale_reads::{Confirmation, withhold_stale};
 use crate::state::RestState;
@@ -130,9 +131,12 @@ impl Route {
                 let input = I::extract(&mut request).await?;
                 request.reject_remainder().await?;
                 let include = request.query.into_iter().rfind(|(name, _)| name == "_include");
-                handler(context, input)
-                    .await?
-                    .respond(include.as_ref().map(|(_, fields)| fields.as_str()))
+                let reply = handler(context, input).await?;
+                let has_written = request.route.confirmation == Confirmation::Rejections;
+                match reply.render(include.as_ref().map(|(_, fields)| fields.as_str()))? {
+                    Rendering::Complete(response) => Ok(response),
+                    Rendering::Objects(objects) => objects.respond(request.session.as_ref(), has_written).await,
+                }
             })
         };
         Self {
@@ -353,6 +357,17 @@ async fn authenticate_and_serve(
     }
     let session = authenticate(&request.parts, &state, route.access).await?;
     request.session = Some(session.clone());
+    let serve = Box::pin(serve_authenticated(&state, &session, request));
+    // A write can read much that it does not keep, and must not fail after it has committed.
+    if route.confirmation != Confirmation::AllResponses {
+        return Ok(serve.await?);
+    }
+    let reservation = state.memory.reserve(Payer::User(session.principal.user.id));
+    Ok(serve_read(reservation, serve).await)
+}
+
+async fn serve_authenticated(state: &RestState, session: &Session, request: Incoming) -> Result<Response> {
+    let route = request.route;
     // Evaluated functions depend on more than the database and can contain secrets, so those responses are not cached.
     let is_evaluated =
         |(name, value): &(String, String)| name == "_evaluate_functions" && parse_bool(value) == Some(true);
@@ -361,12 +376,12 @@ async fn authenticate_and_serve(
     let response = if is_list && !request.query.iter().any(is_evaluated) && !request_transaction::is_active() {
         state
             .list_cache
-            .get(request.parts.uri.clone(), &session, route.call(request))
+            .get(request.parts.uri.clone(), session, route.call(request))
             .await
     } else {
-        serve_uncached(&state, &session, request).await?
+        serve_uncached(state, session, request).await?
     };
-    Ok(install_links::fill_tokens(&state, &session.principal, response).await?)
+    install_links::fill_tokens(state, &session.principal, response).await
 }
 
 async fn serve_uncached(state: &RestState, session: &Session, request: Incoming) -> Result<Response> {
@@ -398,10 +413,10 @@ async fn serve_admitted(session: Session, mut request: Incoming, permit: Option<
             return route.call_audited(request, audit_record.clone()).await;
         }
         let mut bytes = Bytes::new();
-        let _charge;
+        let reservation = state.memory.reserve(Payer::User(user));
         if !request.body.is_end_stream() {
             let body = std::mem::take(&mut request.body);
-            (bytes, _charge) = state.bodies.read(Payer::User(user), body, route.body_limit).await?;
+            bytes = read_body(&reservation, body, route.body_limit).await?;
             if let Some(record) = &mut audit_record {
                 record.add_body(route.audit, &bytes);
             }

@@ -12,8 +12,8 @@ pub struct RestParts {
     pub authenticator: conclave_auth::Authenticator,
     /// Per-user concurrency limits for expensive routes.
     pub admission: crate::Admission,
-    /// Memory budget for request bodies.
-    pub bodies: crate::BodyBudget,
+    /// The memory for the bodies, responses and evaluations of requests.
+    pub memory: Arc<conclave_runtime::MemoryPool>,
     /// Cache of recently requested list pages.
     pub list_cache: crate::ListCache,
     /// This node's Python environments.

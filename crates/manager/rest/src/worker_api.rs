@@ -11,10 +11,10 @@ use axum::routing::post;
 use axum::{Json, Router};
 use conclave_agent_protocol::{LeaseRequest, LeaseResponse, ManagerExitReport, WORKER_HEADER};
 use conclave_auth::{AuthError, secret_hash};
+use conclave_runtime::Payer;
 use conclave_services::Result;
 
 use crate::agent_api::read_task_request;
-use crate::body_budget::Payer;
 use crate::error::Rejection;
 use crate::input::header_str;
 use crate::state::RestState;
@@ -75,7 +75,7 @@ async fn task(State(state): State<RestState>, headers: HeaderMap, body: Body) ->
     let token = header_str(&headers, "execution-token");
     let task = state.store.remote_task_find(&secret_hash(token)).await?;
     let task = task.ok_or(AuthError::Unauthorized("the task has ended"))?;
-    let (request, _charge) = read_task_request(&state, Payer::Workers, body).await?;
+    let (request, _reservation) = read_task_request(&state, Payer::Workers, body).await?;
     Ok(state.executor.serve_task(None, &task, token, request).await?)
 }
 

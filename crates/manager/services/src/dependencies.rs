@@ -5,6 +5,7 @@ use conclave_model::{
     List, ReplaceDependencies,
 };
 use conclave_store::{NewDependency, WritableResource};
+use serde_json::{Value, json};
 
 use crate::{Error, Result, Session};
 
@@ -51,6 +52,12 @@ impl Session {
         let source = self.modifiable_source(source).await?;
         if source.is_none() && !is_external && !new.is_empty() {
             return Err(Error::bad_request("the source deployment is missing"));
+        }
+        let free_form = |new: &NewDependency| json!([new.target_function, new.external_source, new.external_target]);
+        let values: Value = new.iter().map(free_form).collect();
+        match &source {
+            Some(source) => self.record_sent_secrets(source.id(), &values).await?,
+            None => self.reject_protected_secrets("external_source", &values).await?,
         }
         let ids = self
             .store

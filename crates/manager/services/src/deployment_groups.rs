@@ -30,6 +30,8 @@ impl Session {
         request: PutDeploymentGroup,
     ) -> Result<DeploymentGroup> {
         check_count(&request.new_deployments)?;
+        let default_inputs = request.default_inputs.values().cloned().collect();
+        self.reject_protected_secrets("default_inputs", &default_inputs).await?;
         let labels = request.labels.as_deref().map(Labels::from_request).transpose()?;
         if let Some(labels) = &labels {
             self.check_parents(labels).await?;

@@ -98,6 +98,8 @@ impl Session {
         if let Some(blueprint) = &parameters.blueprint_id {
             self.usable_blueprint(blueprint).await?;
         }
+        self.reject_masked_values(&deployment, "inputs", &parameters.inputs)
+            .await?;
         if !parameters.reinstall_list.is_empty() {
             let instances = self
                 .store

@@ -11,6 +11,7 @@ use conclave_executor::{DataError, RecordError, StartError, UpdateError};
 use conclave_filesync::{FileSyncError, ReceiveError};
 use conclave_model::{ErrorCode, InvalidInput, JsonObject, REJECTED_FIELD};
 use conclave_plugins::UploadError;
+use conclave_runtime::MemoryShortage;
 use conclave_runtime::TaskFailed;
 use conclave_schedules::RuleError;
 use conclave_secrets::SecretError;
@@ -38,6 +39,9 @@ pub struct Error {
     pub is_database_unavailable: bool,
     /// Whether the request was rejected because this node has too many others.
     pub is_overloaded: bool,
+    /// Whether the only cause is that other requests use this node's memory.
+    #[serde(skip)]
+    pub is_memory_busy: bool,
     /// Whether a blueprint imports a plugin that has not been uploaded.
     #[serde(skip)]
     pub is_plugin_missing: bool,
@@ -53,6 +57,7 @@ impl Error {
             cause: None,
             is_database_unavailable: false,
             is_overloaded: false,
+            is_memory_busy: false,
             is_plugin_missing: false,
         }
     }
@@ -216,10 +221,28 @@ impl From<StoreError> for Error {
             },
             StoreError::UnknownOutcome | StoreError::ProviderUnavailable(_) => Self::unavailable(message),
             StoreError::Fenced(_) => Self::conflict(message),
+            StoreError::OutOfMemory(shortage) => shortage.into(),
             // The database's error text only goes to the manager log.
             StoreError::Internal(_) => Self {
                 cause: Some(message),
                 ..Self::internal("the database rejected the manager's query; see the manager's log for details")
+            },
+        }
+    }
+}
+
+impl From<MemoryShortage> for Error {
+    fn from(shortage: MemoryShortage) -> Self {
+        match shortage {
+            MemoryShortage::Busy => Self {
+                is_memory_busy: true,
+                ..Self::overloaded("other large requests")
+            },
+            MemoryShortage::TooLarge { .. } => Self {
+                is_overloaded: true,
+                ..Self::unavailable(format!(
+                    "{shortage}. Lower _size, select fewer fields with _include, or raise the node's request_memory"
+                ))
             },
         }
     }

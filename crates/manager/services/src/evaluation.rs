@@ -7,7 +7,7 @@ use std::sync::Arc;
 use conclave_blueprint::functions::{EvaluationContext, contains_calls};
 use conclave_blueprint::{MemoryBudget, Value as PlanValue};
 use conclave_executor::Audience;
-use conclave_executor::{DeploymentData, Section};
+use conclave_executor::{DeploymentData, Section, request_budget};
 use conclave_model::{
     DeploymentCapabilities, DeploymentId, DeploymentOutputs, EvaluateFunctions, EvaluatedFunctions, Evaluation, NodeId,
     NodeInstance, TenantName,
@@ -40,7 +40,7 @@ impl LoadedDeployments {
     fn new() -> Self {
         Self {
             deployments: HashMap::new(),
-            budget: Arc::new(MemoryBudget::for_functions()),
+            budget: request_budget(MemoryBudget::for_functions()),
         }
     }
 }
@@ -53,13 +53,7 @@ impl Session {
     async fn deployment_data(&self, id: &DeploymentId, audience: Audience) -> Result<DeploymentData> {
         let reader = self.reader()?;
         let facts = self.store.deployment_info_get_visible(&reader, id).await?;
-        Ok(DeploymentData::planned(
-            &self.store,
-            &self.secrets,
-            reader,
-            facts,
-            audience,
-        ))
+        Ok(DeploymentData::stored(&self.store, &self.secrets, reader, facts, audience).await?)
     }
 
     pub async fn deployment_outputs(&self, deployment_id: DeploymentId) -> Result<DeploymentOutputs> {

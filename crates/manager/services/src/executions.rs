@@ -22,7 +22,7 @@ const GROUP_UPDATE_WORKFLOW: &str = "csys_update_deployment";
 
 impl Session {
     pub async fn execution_get(&self, id: ExecutionId) -> Result<ExecutionDetails> {
-        let execution = self.execution_masked(id).await?;
+        let execution: Execution = self.get(id).await?;
         let has_stopped = matches!(execution.status, ExecutionStatus::Failed | ExecutionStatus::Cancelled);
         Ok(ExecutionDetails {
             execution,
@@ -118,7 +118,7 @@ impl Session {
         ControlExecution { action }: ControlExecution,
     ) -> Result<Execution> {
         self.control_one(id, &action).await?;
-        let execution = self.execution_masked(id).await?;
+        let execution: Execution = self.get(id).await?;
         self.control_cascade(&execution, &action).await?;
         Ok(execution)
     }
@@ -144,7 +144,7 @@ impl Session {
             .to_datetime
             .map(|text| parse_schedule_time(&text, clock::now()))
             .transpose()?;
-        let count = self
+        let deleted = self
             .store
             .executions_delete(
                 &self.writable_scope()?,
@@ -153,7 +153,10 @@ impl Session {
                 request.keep_last.unwrap_or_default(),
             )
             .await?;
-        Ok(DeletedExecutions { count })
+        deleted.iter().for_each(|id| self.affected.add(id));
+        Ok(DeletedExecutions {
+            count: deleted.len() as u64,
+        })
     }
 
     pub async fn execution_group_start(&self, request: StartExecutionGroup) -> Result<ExecutionGroup> {

@@ -42,7 +42,7 @@ impl Session {
         self.workflow_recorder()?
             .operation_create(request.graph_id, stored(id, request.definition))
             .await?;
-        self.get_masked(id).await
+        self.get(id).await
     }
 
     pub async fn operation_update(&self, id: OperationId, request: UpdateOperation) -> Result<()> {

@@ -4,14 +4,17 @@ use conclave_model::{
     ErrorCode, Evaluation, Force, Modification, ModificationId, NodeInstance, NodeInstanceId, StartModification,
     UpdateNodeInstance,
 };
-use conclave_store::{InstancePatch, StoreError, retry_on_unavailable};
+use conclave_store::{InstancePatch, MaskSubject, StoreError, retry_on_unavailable};
 
-use crate::masking::HasOperationOutput;
 use crate::{Error, Result, Session};
+
+fn mask_subject(instance: &NodeInstance) -> MaskSubject {
+    MaskSubject::Deployment(instance.owner.tenant_name.clone(), instance.deployment_id.clone())
+}
 
 impl Session {
     pub async fn node_instance_get(&self, id: NodeInstanceId, options: Evaluation) -> Result<NodeInstance> {
-        let mut instance: NodeInstance = self.get_masked(id).await?;
+        let mut instance: NodeInstance = self.get(id).await?;
         self.node_instances_evaluate(std::slice::from_mut(&mut instance), &options)
             .await?;
         Ok(instance)
@@ -44,22 +47,21 @@ impl Session {
 
     /// Returns an instance after an update, which may have carried secrets from the caller's deployment to it.
     async fn read_updated(&self, id: &NodeInstanceId, patch: &InstancePatch) -> Result<NodeInstance, StoreError> {
-        let mut instance: NodeInstance = self.store.get(&self.scope(), id).await?;
+        let instance: NodeInstance = self.store.get(&self.scope(), id).await?;
         if let Some((execution, _)) = &self.principal.execution {
             for written in patch.runtime_properties.iter().chain(&patch.system_properties) {
                 self.secret_recorder()
-                    .record_sent(*execution, &instance.subject(), written)
+                    .record_sent(*execution, &mask_subject(&instance), written)
                     .await?;
             }
         }
-        self.mask_output(std::slice::from_mut(&mut instance)).await?;
         Ok(instance)
     }
 
     /// Replaces the masks that the caller writes back with their secrets.
     async fn restore_masked(&self, id: &NodeInstanceId, patch: &mut InstancePatch) -> Result<()> {
         let instance: NodeInstance = self.read(id).await?;
-        let mask = self.property_masks().load(&instance.subject()).await?;
+        let mask = self.property_masks().load(&mask_subject(&instance)).await?;
         for (field, written, stored) in [
             (
                 "runtime_properties",
@@ -86,13 +88,14 @@ impl Session {
         let deployment = self.modifiable(&request.deployment_id).await?;
         let nodes = request.nodes.into();
         let context = request.context.into();
+        self.record_sent_secrets(deployment.id(), &context).await?;
         let id = self.executor.modification_create(&deployment, nodes, context).await;
         let id = id.map_err(|error| Error::from(error).conflict_as(ErrorCode::ExistingStartedModification))?;
         self.modification_get(ModificationId(id)).await
     }
 
     pub async fn modification_get(&self, id: ModificationId) -> Result<Modification> {
-        self.get_masked(id).await
+        self.get(id).await
     }
 
     /// Finishes a modification, or rolls it back.

@@ -1,7 +1,7 @@
 //! Schedules of deployments (docs/applications/schedules.md).
 
 use conclave_auth::Permission;
-use conclave_model::{New, OfDeployment, PutSchedule, Schedule, ScheduleId};
+use conclave_model::{DeploymentId, JsonObject, New, OfDeployment, PutSchedule, Schedule, ScheduleId};
 use conclave_runtime::clock;
 use conclave_schedules::Timetable;
 use conclave_store::{ListQuery, ScheduleSpec, StoreError, StoredSchedule};
@@ -30,7 +30,8 @@ impl Session {
         request: PutSchedule,
     ) -> Result<Schedule> {
         let deployment = self.modifiable(&of.deployment_id).await?;
-        self.authorize_operation_inputs(&request.parameters)?;
+        self.accept_schedule_parameters(deployment.id(), &request.parameters)
+            .await?;
         let spec = new_schedule_spec(request, clock::now())?;
         let creator = self.user_id();
         self.executor.schedule_check(deployment.clone(), creator, &spec).await?;
@@ -40,7 +41,8 @@ impl Session {
 
     pub async fn schedule_update(&self, id: ScheduleId, of: OfDeployment, request: PutSchedule) -> Result<Schedule> {
         let deployment = self.modifiable(&of.deployment_id).await?;
-        self.authorize_operation_inputs(&request.parameters)?;
+        self.accept_schedule_parameters(deployment.id(), &request.parameters)
+            .await?;
         loop {
             let stored = self
                 .store
@@ -63,6 +65,13 @@ impl Session {
     pub async fn schedule_delete(&self, id: ScheduleId, of: OfDeployment) -> Result<()> {
         let deployment = self.modifiable(&of.deployment_id).await?;
         Ok(self.store.schedule_delete(&deployment, &id).await?)
+    }
+
+    async fn accept_schedule_parameters(&self, deployment: &DeploymentId, parameters: &JsonObject) -> Result<()> {
+        self.authorize_operation_inputs(parameters)?;
+        self.reject_masked_values(deployment, "parameters", parameters).await?;
+        self.record_sent_secrets(deployment, &parameters.values().cloned().collect())
+            .await
     }
 
     /// Checks that the caller may make this change. A schedule runs with its creator's permissions, so users who may

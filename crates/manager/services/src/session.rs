@@ -8,8 +8,8 @@ use conclave_executor::Audience;
 use conclave_model::{DeploymentId, ErrorCode, TenantName};
 use conclave_model::{JsonObject, SetVisibility, Username, VisibilityLevel};
 use conclave_store::{
-    ObjectId, PublicView, SecretRow, TenantScope, TenantUser, View, Visibility, WritableCluster, WritableResource,
-    WritableScope, WritableTenant,
+    ObjectId, SecretRow, TenantScope, TenantUser, View, Visibility, WritableCluster, WritableResource, WritableScope,
+    WritableTenant,
 };
 use serde_json::json;
 
@@ -180,7 +180,7 @@ impl Session {
     }
 
     /// Returns a resource that the caller can see.
-    pub async fn get<T: PublicView>(&self, id: T::Id) -> Result<T> {
+    pub async fn get<T: View>(&self, id: T::Id) -> Result<T> {
         self.read(&id.to_string()).await
     }
 
@@ -204,7 +204,7 @@ impl Session {
     }
 
     /// Widens the visibility of a resource (docs/security/permissions.md#visibility).
-    pub async fn visibility_set<T: PublicView>(&self, id: T::Id, request: SetVisibility) -> Result<T>
+    pub async fn visibility_set<T: View>(&self, id: T::Id, request: SetVisibility) -> Result<T>
     where
         T::Id: ObjectId,
     {

@@ -1,6 +1,7 @@
 //! A pooled connection with a prepared statement cache. Parsing and planning a statement takes the server longer than
 //! executing it, and costs an extra round trip.
 
+use std::convert::identity;
 use std::marker::PhantomData;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use tokio_postgres::{Error, Row};
 
 use crate::connection_manager::Object;
 use crate::request_transaction::{RequestTransaction, RollbackPoint};
+use crate::reserved_rows::{RowUse, read_rows};
 use crate::{Authority, JsonText, StoreError};
 
 /// Maximum number of large rows per `INSERT`. The server holds all rows of a statement in memory and spills them to
@@ -141,10 +143,6 @@ macro_rules! statement_methods {
                 let (client, _guard) = self.session().await;
                 run_cached!(client, $method, sql, parameters)
             }
-
-            pub(crate) async fn $read(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
-                self.$method(sql, parameters).await.map_err(StoreError::from_read)
-            }
         }
 
         impl Writer {
@@ -218,13 +216,67 @@ impl Connection {
     }
 }
 
+/// Runs a cached query within the request's memory.
+async fn read_cached<T>(
+    client: &Object,
+    sql: &str,
+    parameters: Parameters<'_>,
+    row_use: RowUse,
+    convert: fn(Row) -> T,
+) -> Result<Vec<T>, StoreError> {
+    let running = RunningStatement::on(client);
+    let response = match client.prepare_cached(sql).await {
+        Ok(statement) => read_rows(client, &statement, parameters, row_use, convert).await,
+        Err(error) => Err(StoreError::from_read(error)),
+    };
+    running.finish(response)
+}
+
 impl<Access> Connection<Access> {
+    pub(crate) async fn read(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, StoreError> {
+        self.read_as(sql, parameters, RowUse::Decoded, identity).await
+    }
+
+    pub(crate) async fn read_one(&self, sql: &str, parameters: Parameters<'_>) -> Result<Row, StoreError> {
+        let row = self.query_one(sql, parameters).await.map_err(StoreError::from_read)?;
+        RowUse::Decoded.reserve(row.raw_size_bytes())?;
+        Ok(row)
+    }
+
+    pub(crate) async fn read_opt(&self, sql: &str, parameters: Parameters<'_>) -> Result<Option<Row>, StoreError> {
+        let row = self.query_opt(sql, parameters).await.map_err(StoreError::from_read)?;
+        RowUse::Decoded.reserve(row.as_ref().map_or(0, Row::raw_size_bytes))?;
+        Ok(row)
+    }
+
+    /// Like [`Self::read`], but converts each row as it arrives.
+    pub(crate) async fn read_as<T>(
+        &self,
+        sql: &str,
+        parameters: Parameters<'_>,
+        row_use: RowUse,
+        convert: fn(Row) -> T,
+    ) -> Result<Vec<T>, StoreError> {
+        let (client, _guard) = self.session().await;
+        read_cached(client, sql, parameters, row_use, convert).await
+    }
+
     /// Runs a query that is planned for these parameter values. All other statements use a cached generic plan.
-    pub(crate) async fn query_uncached(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, Error> {
+    pub(crate) async fn read_uncached(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, StoreError> {
+        self.read_uncached_as(sql, parameters, RowUse::Decoded, identity).await
+    }
+
+    pub(crate) async fn read_uncached_as<T>(
+        &self,
+        sql: &str,
+        parameters: Parameters<'_>,
+        row_use: RowUse,
+        convert: fn(Row) -> T,
+    ) -> Result<Vec<T>, StoreError> {
         let (client, _guard) = self.session().await;
         let _custom_plans = CustomPlans::enable(client);
         let running = RunningStatement::on(client);
-        running.finish(client.query(sql, parameters).await)
+        running.finish(read_rows(client, sql, parameters, row_use, convert).await)
     }
 
     async fn begin(&mut self) -> Result<Transaction<'_>, StoreError> {
@@ -269,6 +321,15 @@ impl<Access> Connection<Access> {
 }
 
 impl Transaction<'_> {
+    /// Reads the JSON of objects that a response forwards.
+    pub(crate) async fn read_objects(
+        &self,
+        sql: &str,
+        parameters: Parameters<'_>,
+    ) -> Result<Vec<JsonText>, StoreError> {
+        read_cached(self.client, sql, parameters, RowUse::Forwarded, |row| row.get(0)).await
+    }
+
     pub(crate) async fn execute(&self, sql: &str, parameters: Parameters<'_>) -> Result<u64, Error> {
         run_cached!(self.client, execute, sql, parameters)
     }

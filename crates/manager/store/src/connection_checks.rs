@@ -139,7 +139,7 @@ mod tests {
             Object::pool(&client).unwrap().manager().checks.0.lock().measured_at -= IDLE_INTERVAL;
             drop(client);
             let client = store.client().await.unwrap();
-            client.query_uncached("SELECT", &[]).await.unwrap();
+            client.read_uncached("SELECT", &[]).await.unwrap();
             let row = client.read_one("SELECT planned_at(), $1::text", &[&"key"]).await;
             row.unwrap().get(0)
         };

@@ -47,6 +47,9 @@ pub enum StoreError {
     /// The list does not support a filter, sort key or range, or a value cannot be stored.
     #[error("{0}")]
     BadQuery(String),
+    /// The request cannot reserve the memory for what it reads.
+    #[error(transparent)]
+    OutOfMemory(#[from] conclave_runtime::MemoryShortage),
     /// Any other error. It indicates a bug in this program or in the schema.
     #[error("database error: {0}")]
     Internal(String),

@@ -12,6 +12,11 @@ use crate::StoreError;
 pub struct JsonText(pub String);
 
 impl JsonText {
+    /// Serializes a value.
+    pub fn of(value: &impl serde::Serialize) -> serde_json::Result<Self> {
+        serde_json::to_string(value).map(Self)
+    }
+
     /// # Errors
     /// [`StoreError::Internal`] if the JSON does not match the type.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, StoreError> {

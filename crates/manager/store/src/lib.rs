@@ -85,6 +85,7 @@ mod queue;
 mod recovered;
 mod remote_tasks;
 pub mod request_transaction;
+mod reserved_rows;
 mod restore;
 mod retention;
 mod retry;
@@ -159,9 +160,7 @@ pub use json_text::JsonText;
 pub use ldap_accounts::{LdapAccount, LdapPerson};
 pub use list::health::HealthFacts;
 pub use list::health_page::HealthPage;
-pub use list::{
-    FilterRule, LabelOperator, ListQuery, NestedItem, Operator, Page, PublicView, Resource, TrackedList, View,
-};
+pub use list::{FilterRule, LabelOperator, ListQuery, NestedItem, Operator, Page, Resource, TrackedList, View};
 pub use maintenance::RequestPreconditions;
 pub use masked::Masked;
 pub use modifications::NewModification;

@@ -22,12 +22,13 @@ use uuid::Uuid;
 
 use crate::access::VisibilitySource;
 use crate::connection::Connection;
+use crate::reserved_rows::RowUse;
 use crate::{JsonText, Store, StoreError, TenantScope};
 
 pub use changes::TrackedList;
 pub use nested::NestedItem;
 
-pub use resource::{PublicView, Resource, View};
+pub use resource::{Resource, View};
 pub use rules::{FilterRule, LabelOperator, Operator};
 pub(crate) use totals::TotalsCache;
 
@@ -119,12 +120,20 @@ pub struct Page<T> {
     pub filtered: Option<i64>,
 }
 
-impl Page<JsonText> {
-    pub(crate) fn decode<T: DeserializeOwned>(self) -> Result<Page<T>, StoreError> {
-        let items = self.items.iter().map(JsonText::decode).collect::<Result<_, _>>()?;
+impl<T> Page<T> {
+    /// Converts the items, and stops at the first error.
+    pub fn try_map<U, E>(self, convert: impl FnMut(T) -> Result<U, E>) -> Result<Page<U>, E> {
+        let items = self.items.into_iter().map(convert).collect::<Result<_, _>>()?;
         let total = self.total;
         let filtered = self.filtered;
         Ok(Page { items, total, filtered })
+    }
+}
+
+impl Page<JsonText> {
+    pub(crate) fn decode<T: DeserializeOwned>(self) -> Result<Page<T>, StoreError> {
+        RowUse::Decoded.reserve(self.items.iter().map(|JsonText(text)| text.len()).sum())?;
+        self.try_map(|item| item.decode())
     }
 }
 
@@ -222,12 +231,22 @@ impl Conditions {
 
     /// Runs a query that has these conditions, with the kind of plan that they need.
     pub(crate) async fn query(&self, client: &Connection, sql: &str) -> Result<Vec<Row>, StoreError> {
-        let rows = if self.needs_custom_plan {
-            client.query_uncached(sql, &self.parameters()).await
+        self.query_as(client, sql, RowUse::Decoded, std::convert::identity)
+            .await
+    }
+
+    async fn query_as<T>(
+        &self,
+        client: &Connection,
+        sql: &str,
+        row_use: RowUse,
+        convert: fn(Row) -> T,
+    ) -> Result<Vec<T>, StoreError> {
+        if self.needs_custom_plan {
+            client.read_uncached_as(sql, &self.parameters(), row_use, convert).await
         } else {
-            client.query(sql, &self.parameters()).await
-        };
-        rows.map_err(classify_query_error)
+            client.read_as(sql, &self.parameters(), row_use, convert).await
+        }
     }
 
     /// Like [`Self::query`], for an aggregate.
@@ -429,8 +448,9 @@ impl Store {
         }
         let (select, conditions) = page_statement(resource, query, None)?;
         let client = self.client().await?;
-        let rows = conditions.query(&client, &select).await?;
-        let found = rows.len() as i64;
+        let read = conditions.query_as(&client, &select, RowUse::Forwarded, |row| row.get(0));
+        let items: Vec<JsonText> = read.await?;
+        let found = items.len() as i64;
         let is_last = query.size.is_none_or(|size| found < size) && (found > 0 || query.offset == 0);
         let total = if is_last {
             query.offset + found
@@ -447,7 +467,6 @@ impl Store {
             };
             filtered = Some((self.totals.get_or_count(&client, resource, &unfiltered, found).await? - total).max(0));
         }
-        let items = rows.into_iter().map(|row| row.get(0)).collect();
         Ok(Page { items, total, filtered })
     }
 
@@ -468,13 +487,10 @@ impl Store {
         let counted = transaction.query_one(&count, &conditions.parameters()).await;
         let total = counted.map_err(classify_query_error)?.get(0);
         let (select, conditions) = page_statement(resource, query, Some(total))?;
-        let rows = transaction
-            .query(&select, &conditions.parameters())
-            .await
-            .map_err(classify_query_error)?;
+        let items = transaction.read_objects(&select, &conditions.parameters()).await?;
         transaction.commit_read().await?;
         Ok(Page {
-            items: rows.into_iter().map(|row| row.get(0)).collect(),
+            items,
             total,
             filtered: None,
         })

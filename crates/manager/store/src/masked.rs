@@ -3,7 +3,7 @@
 /// A value that has passed through its deployment's mask, and so contains no secret that has reached the deployment.
 ///
 /// Events, errors and the progress of tasks can be stored only in this type. Properties are stored unchanged, because
-/// operations read them again, so their types are not a [`crate::PublicView`].
+/// operations read them again, and are masked for each reader.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Masked<T>(T);
 

@@ -262,7 +262,7 @@ pub(crate) fn start_api(
         metrics: Arc::clone(&application.metrics),
         authenticator,
         admission: conclave_rest::Admission::default(),
-        bodies: conclave_rest::BodyBudget::default(),
+        memory: conclave_runtime::MemoryPool::new(request_memory(inputs.config)),
         list_cache: conclave_rest::ListCache::default(),
         active_only: inputs
             .settings
@@ -273,6 +273,13 @@ pub(crate) fn start_api(
     state.services.start_cleanup(&state.tasks);
     let router = conclave_rest::router(state.clone()).merge(conclave_rest::traced(file_server));
     Ok(Api { state, router })
+}
+
+/// Returns the bytes that requests may use.
+fn request_memory(config: &NodeConfig) -> usize {
+    let configured = config.request_memory.map(|megabytes| megabytes.saturating_mul(1 << 20));
+    let bytes = configured.unwrap_or(conclave_runtime::process::machine_memory() / 4);
+    usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
 fn start_snapshots(inputs: &ApplicationInputs<'_>, application: &Application, work_dir: PathBuf) -> Snapshots {

@@ -37,7 +37,7 @@ use tokio::sync::OnceCell;
 
 use self::cache::{DataKey, EvaluationCache, Nodes, installed_nodes, map, nodes};
 pub use self::child_inputs::ChildValue;
-use crate::mask::{PropertyMasks, SecretValue, remember_deployment};
+use crate::mask::{SecretValue, remember_deployment};
 
 /// Number of rounds in which instances are loaded individually. An evaluation that needs more instances after that is
 /// traversing the deployment, so all instances are loaded.
@@ -168,7 +168,23 @@ impl DeploymentData {
         audience: Audience,
     ) -> Result<Self, StoreError> {
         let facts = store.deployment_info_get(&reader.tenant, deployment).await?;
-        Ok(Self::planned(store, secrets, reader, facts, audience))
+        Self::stored(store, secrets, reader, facts, audience).await
+    }
+
+    /// Returns the data of a deployment that exists.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn stored(
+        store: &Store,
+        secrets: &Secrets,
+        reader: TenantUser,
+        facts: DeploymentInfo,
+        audience: Audience,
+    ) -> Result<Self, StoreError> {
+        Self::planned(store, secrets, reader, facts, audience)
+            .with_masked_declarations()
+            .await
     }
 
     /// Returns the data of a deployment that is about to be created, and has no nodes or instances yet.
@@ -192,7 +208,7 @@ impl DeploymentData {
             audience,
             recorded: Mutex::default(),
             has_protected_attribute: AtomicBool::new(false),
-            shared_budget: is_request.then(|| Arc::new(MemoryBudget::for_functions())),
+            shared_budget: is_request.then(|| crate::request_budget(MemoryBudget::for_functions())),
         }
     }
 
@@ -284,21 +300,12 @@ impl DeploymentData {
         })
     }
 
-    /// Masks what the audience may not read in runtime properties. An execution gets the real values of outputs and
-    /// capabilities, also from another tenant's global deployment.
+    /// Masks what the audience may not read in runtime properties.
     fn for_audience(&self, mut rows: Vec<InstanceRow>) -> BoxFuture<'_, Result<Vec<InstanceRow>, StoreError>> {
         Box::pin(async move {
-            let principal = match &self.audience {
-                Audience::Caller(principal) if self.depth == 0 => Some(&**principal),
-                Audience::Caller(user) | Audience::Published(user) if user.execution.is_none() => Some(&**user),
-                Audience::AnyReader => None,
-                _ => return self.with_install_tokens(rows).await,
+            let Some(mask) = self.audience_mask().await? else {
+                return self.with_install_tokens(rows).await;
             };
-            if principal.is_some_and(|caller| caller.sees_all_secrets(&self.facts.tenant)) {
-                return Ok(rows);
-            }
-            let masks = PropertyMasks::new(&self.store, &self.secrets, principal);
-            let mask = masks.load(&self.mask_subject()).await?;
             for row in &mut rows {
                 mask.apply(&mut row.runtime_properties);
             }
@@ -344,6 +351,7 @@ impl DeploymentData {
         };
         let mut cache = self.new_cache();
         let value = self.evaluate_in_rounds(&mut cache, work).await?.to_json();
+        self.record_result(vec![&value]).await?;
         Ok(Evaluated {
             value,
             secrets: cache.secrets_read(),
@@ -379,7 +387,9 @@ impl DeploymentData {
                 .filter_map(|(name, entry)| Some((name.to_string(), value_of(name, entry, cache)?)))
                 .collect())
         };
-        self.evaluate_in_rounds(&mut self.new_cache(), all).await
+        let values: Map<String, Value> = self.evaluate_in_rounds(&mut self.new_cache(), all).await?;
+        self.record_result(values.values().collect()).await?;
+        Ok(values)
     }
 
     /// Builds the call for an operation, with its inputs and context.
@@ -473,7 +483,14 @@ impl DeploymentData {
     }
 
     async fn nodes(&self) -> Result<&Nodes, StoreError> {
-        let load = || async { Ok(nodes(self.store.nodes_get(self.facts.row_id).await?)) };
+        let load = || async {
+            let mut rows = self.store.nodes_get(self.facts.row_id).await?;
+            if let Some(mask) = self.declaration_mask().await? {
+                rows.iter_mut()
+                    .for_each(|row| mask.apply_to_literals(&mut row.properties));
+            }
+            Ok(nodes(rows))
+        };
         self.nodes.get_or_try_init(load).await
     }
 
@@ -516,6 +533,12 @@ impl DeploymentData {
         let mut instances = Vec::new();
         let mut of_nodes = Vec::new();
         let mut capabilities: HashMap<String, Vec<String>> = HashMap::new();
+        if missing
+            .iter()
+            .any(|key| matches!(key, DataKey::Secret(_) | DataKey::Capability(..)))
+        {
+            self.check_creator_access().await?;
+        }
         for need in missing {
             match need {
                 DataKey::Nodes => cache.set_nodes(self.nodes().await?),
@@ -664,7 +687,9 @@ impl DeploymentData {
             };
             let other = self
                 .for_other(facts, self.audience.clone(), self.depth + 1)
-                .with_budget(Arc::clone(budget));
+                .with_budget(Arc::clone(budget))
+                .with_masked_declarations()
+                .await?;
             let mut result = EvaluatedCapabilities::default();
             for name in names {
                 let value = match other.facts.capabilities.get(&name) {

@@ -1,15 +1,18 @@
-//! Adds the secrets that an evaluation gives to an execution to the mask of that execution's deployment.
+//! Masks the sources of an evaluation for a user, and adds the secrets that it gives to an execution to the mask of that
+//! execution's deployment.
 
 use std::sync::atomic::Ordering;
 
+use conclave_auth::{Permission, Principal};
 use conclave_blueprint::{BlueprintError, ErrorClass};
 use conclave_model::Username;
 use conclave_store::{MaskSubject, SecretOrigin, SecretRow, StoreError};
 use futures::future::BoxFuture;
+use serde_json::Value;
 
 use super::cache::EvaluationCache;
 use super::{Audience, DataError, DeploymentData};
-use crate::mask::{MaskLoader, SecretRecorder, SecretValue};
+use crate::mask::{MaskLoader, PropertyMask, PropertyMasks, SecretRecorder, SecretValue, may_contain_secret};
 
 /// Limits for the strings that one evaluation computes from secrets. Each of them stays in the deployment's mask.
 const MAX_DERIVED_VALUES: usize = 10_000;
@@ -18,6 +21,83 @@ const MAX_DERIVED_BYTES: usize = 4 << 20;
 impl DeploymentData {
     pub(super) fn mask_subject(&self) -> MaskSubject {
         MaskSubject::Deployment(self.facts.tenant.clone(), self.facts.id.clone())
+    }
+
+    /// Returns the audience's mask, or `None` if it may read everything. An execution gets the real values of outputs
+    /// and capabilities, also from another tenant's global deployment.
+    pub(super) fn audience_mask(&self) -> BoxFuture<'_, Result<Option<PropertyMask>, StoreError>> {
+        Box::pin(async move {
+            let principal = match &self.audience {
+                Audience::Caller(principal) if self.depth == 0 => Some(&**principal),
+                Audience::Caller(user) | Audience::Published(user) if user.execution.is_none() => Some(&**user),
+                Audience::AnyReader => None,
+                _ => return Ok(None),
+            };
+            if principal.is_some_and(|caller| caller.sees_all_secrets(&self.facts.tenant)) {
+                return Ok(None);
+            }
+            let masks = PropertyMasks::new(&self.store, &self.secrets, principal);
+            Ok(Some(masks.load(&self.mask_subject()).await?))
+        })
+    }
+
+    /// Returns the mask for inputs and what they were inserted into. Another execution can have sent a secret there.
+    pub(super) async fn declaration_mask(&self) -> Result<Option<PropertyMask>, StoreError> {
+        match self.audience {
+            // This audience decides whether a label is rejected, which a word that equals a secret must not cause.
+            Audience::AnyReader => Ok(None),
+            _ => self.audience_mask().await,
+        }
+    }
+
+    pub(super) async fn with_masked_declarations(mut self) -> Result<Self, StoreError> {
+        if let Some(mask) = self.declaration_mask().await? {
+            let facts = &mut self.facts;
+            for section in [&mut facts.inputs, &mut facts.outputs, &mut facts.capabilities] {
+                let declarations = section.as_object_mut().into_iter().flatten();
+                declarations.for_each(|(_, declaration)| mask.apply_to_literals(declaration));
+            }
+        }
+        Ok(self)
+    }
+
+    /// Records this deployment's secrets in a result, if the audience is an execution of another deployment.
+    pub(super) fn record_result<'a>(&'a self, values: Vec<&'a Value>) -> BoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(async move {
+            let has_content = values.iter().any(|value| may_contain_secret(value));
+            let Some(execution) = self.audience.execution().filter(|_| has_content) else {
+                return Ok(());
+            };
+            let recorder = SecretRecorder::new(&self.store, &self.secrets);
+            for (_, sender) in recorder.senders(execution, vec![self.mask_subject()]).await? {
+                recorder.record_received(&sender, &values).await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Rejects the operations of an execution whose user has been deactivated or has left the tenant since its start.
+    pub(super) fn check_creator_access(&self) -> BoxFuture<'_, Result<(), DataError>> {
+        Box::pin(async move {
+            if !matches!(self.audience, Audience::Execution(_)) || self.depth > 0 {
+                return Ok(());
+            }
+            // Every tenant role has this permission.
+            let reason = match Principal::of_user(&self.store, &self.reader.user).await {
+                Ok(user) => match user.authorize(Permission::ExecutionGet, Some(&self.reader.tenant)) {
+                    Ok(()) => return Ok(()),
+                    Err(forbidden) => forbidden.to_string(),
+                },
+                Err(StoreError::Forbidden(reason)) => reason,
+                Err(error) => return Err(error.into()),
+            };
+            let message = format!("the execution can no longer read secrets or capabilities: {reason}");
+            Err(DataError::Value(BlueprintError::new(
+                ErrorClass::FunctionEvaluation,
+                message,
+                "",
+            )))
+        })
     }
 
     /// Returns whether the audience reads outputs or capabilities, and the blueprint names the secret there.

@@ -17,7 +17,7 @@ use conclave_blueprint::functions::MASK;
 use conclave_operations::OperationError;
 use conclave_secrets::SecretError;
 use conclave_store::{Masked, Progress, StoreError};
-use conclave_types::{EventKind, EventRecord};
+use conclave_types::{EventKind, EventRecord, InstallToken};
 use serde_json::{Map, Value};
 
 pub(crate) use self::execution::ExecutionMask;
@@ -64,8 +64,7 @@ pub(crate) fn may_contain_secret(value: &Value) -> bool {
 }
 
 /// Returns whether a value in these parameters is long enough for a mask to match it.
-#[must_use]
-pub fn has_confidential_values(parameters: &Value) -> bool {
+pub(crate) fn has_confidential_values(parameters: &Value) -> bool {
     let mut has_long_text = false;
     for value in parameters.as_object().into_iter().flat_map(Map::values) {
         for_each_text(value, &mut |text| {
@@ -84,6 +83,7 @@ impl DeploymentMask {
     const EMPTY: Self = Self { matchers: Vec::new() };
 
     pub(crate) fn text(&self, mut text: String) -> Masked<String> {
+        InstallToken::conceal_in(&mut text);
         self.apply(&mut text);
         masked(text)
     }
@@ -106,6 +106,7 @@ impl DeploymentMask {
         {
             for pointer in ERROR_TEXTS {
                 if let Some(text) = error.pointer_mut(pointer) {
+                    InstallToken::conceal_all(text);
                     self.apply_to_json(text);
                 }
             }
@@ -162,11 +163,13 @@ impl DeploymentMask {
     }
 
     fn apply_to_event(&self, event: &mut EventRecord) {
+        InstallToken::conceal_in(&mut event.message);
         self.apply(&mut event.message);
         if let EventKind::Log { logger, .. } = &mut event.kind {
             self.apply(logger);
         }
         if let Some(causes) = &mut event.error_causes {
+            InstallToken::conceal_all(causes);
             self.apply_to_json(causes);
         }
     }
@@ -263,6 +266,12 @@ mod tests {
             mask.apply_to_json(&mut value);
             assert_eq!(value, json!({"headers": ["Token: ********, Xtk_name"], "cut": MASK}));
         }
+    }
+
+    #[test]
+    fn stored_text_has_no_install_link_that_works() {
+        let link = format!("https://manager/script?token=setup.agent-7a.{}", "0f".repeat(32));
+        assert!(!DeploymentMask::EMPTY.text(link).contains("0f"));
     }
 
     #[test]

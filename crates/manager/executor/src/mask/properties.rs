@@ -7,7 +7,7 @@ use conclave_auth::{Permission, Principal};
 use conclave_blueprint::functions::MASK;
 use conclave_secrets::Secrets;
 use conclave_store::{MaskFilter, MaskSubject, MaskSummary, Store, StoreError};
-use conclave_types::InstallToken;
+use conclave_types::{InstallToken, execution_token};
 use serde_json::{Map, Value};
 
 use super::{DeploymentMask, MaskLoader};
@@ -53,20 +53,17 @@ impl<'a> PropertyMasks<'a> {
         self.mask(subject, summary).await
     }
 
-    /// Masks values of several deployments.
+    /// Returns the masks of several deployments, in order.
     ///
     /// # Errors
     /// Fails like [`Self::load`].
-    pub async fn apply(mut self, values: HashMap<MaskSubject, Vec<&mut Value>>) -> Result<(), StoreError> {
-        let (subjects, mut values): (Vec<_>, Vec<_>) = values.into_iter().unzip();
-        let summaries = self.loader.summaries(&subjects).await?;
-        for (index, summary) in summaries.into_iter().enumerate() {
-            let mask = self.mask(&subjects[index], summary).await?;
-            for value in &mut values[index] {
-                mask.apply(value);
-            }
+    pub async fn load_all(mut self, subjects: &[MaskSubject]) -> Result<Vec<PropertyMask>, StoreError> {
+        let summaries = self.loader.summaries(subjects).await?;
+        let mut masks = Vec::new();
+        for (subject, summary) in subjects.iter().zip(summaries) {
+            masks.push(self.mask(subject, summary).await?);
         }
-        Ok(())
+        Ok(masks)
     }
 
     async fn mask(&mut self, subject: &MaskSubject, summary: Option<MaskSummary>) -> Result<PropertyMask, StoreError> {
@@ -82,6 +79,27 @@ impl<'a> PropertyMasks<'a> {
 }
 
 impl PropertyMask {
+    pub fn has_secrets(&self) -> bool {
+        !self.secrets.matchers.is_empty()
+    }
+
+    /// Returns false if [`Self::apply`] would change nothing in the value with this JSON text.
+    pub fn may_change(&self, json: &str) -> bool {
+        self.has_secrets()
+            || json.contains(execution_token::PREFIX)
+            || self.hides_install_tokens && !InstallToken::find_all(json).is_empty()
+    }
+
+    /// Masks a value whose functions are yet to be evaluated. The names that they look up stay as they are.
+    pub(crate) fn apply_to_literals(&self, value: &mut Value) {
+        match value {
+            Value::Object(call) if call.len() == 1 && call.keys().all(|name| name.starts_with("get_")) => {}
+            Value::Object(fields) => fields.values_mut().for_each(|field| self.apply_to_literals(field)),
+            Value::Array(items) => items.iter_mut().for_each(|item| self.apply_to_literals(item)),
+            scalar => self.apply(scalar),
+        }
+    }
+
     pub fn apply(&self, value: &mut Value) {
         self.secrets.apply_to_json(value);
         if self.hides_install_tokens {

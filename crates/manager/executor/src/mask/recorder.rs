@@ -5,14 +5,14 @@ use std::sync::LazyLock;
 
 use conclave_secrets::Secrets;
 use conclave_store::{
-    ClaimedExecution, EncryptedValueLocation, MaskFilter, MaskSubject, Store, StoreError, UsedSecret,
+    ClaimedExecution, EncryptedValueLocation, MaskFilter, MaskSubject, MaskSummary, Store, StoreError, UsedSecret,
 };
 use conclave_types::ExecutionId;
 use lru::LruCache;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::{MaskLoader, SecretValue, may_contain_secret, store_error};
+use super::{DeploymentMask, MaskLoader, SecretValue, may_contain_secret, store_error};
 
 const CACHED_EXECUTIONS: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
@@ -23,6 +23,17 @@ static DEPLOYMENTS: LazyLock<Mutex<LruCache<ExecutionId, MaskSubject>>> =
 pub(crate) fn remember_deployment(claim: &ClaimedExecution) {
     let deployment = MaskSubject::Deployment(claim.tenant.clone(), claim.deployment.clone());
     DEPLOYMENTS.lock().put(claim.id, deployment);
+}
+
+fn deployment_of(summary: &MaskSummary) -> Option<MaskSubject> {
+    let id = summary.deployment.clone()?;
+    Some(MaskSubject::Deployment(summary.tenant.clone(), id))
+}
+
+/// A deployment whose values an execution of another deployment reads.
+pub struct Sender {
+    mask: DeploymentMask,
+    receiver: MaskSubject,
 }
 
 /// Adds values to the masks of deployments.
@@ -88,32 +99,59 @@ impl<'a> SecretRecorder<'a> {
         self.record(receiver, &mask.secrets_in(&[value])).await
     }
 
-    /// Records the secrets in the values that an execution reads from other deployments.
+    /// Returns whether a value contains a hidden or private secret that has reached an execution's deployment.
     ///
     /// # Errors
     /// Fails like [`Self::record`].
-    pub async fn record_received(
+    pub async fn contains_protected(self, execution: ExecutionId, value: &Value) -> Result<bool, StoreError> {
+        if !may_contain_secret(value) {
+            return Ok(false);
+        }
+        let mask = MaskLoader::load(self.store, self.secrets, &MaskSubject::Execution(execution)).await?;
+        let found = mask.secrets_in(&[value]);
+        Ok(found.iter().any(|secret| secret.origin.owner.is_some()))
+    }
+
+    /// Returns those of the subjects whose secrets an execution can receive: other deployments that have any.
+    ///
+    /// # Errors
+    /// Fails like [`Self::record`].
+    pub async fn senders(
         self,
         execution: ExecutionId,
-        read: Vec<(MaskSubject, Vec<&Value>)>,
-    ) -> Result<(), StoreError> {
-        let mut senders = Vec::new();
-        let mut contents = Vec::new();
-        for (sender, values) in read {
-            let has_content = values.iter().any(|value| may_contain_secret(value));
-            if has_content && !self.is_deployment_of(execution, &sender).await? {
-                senders.push(sender);
-                contents.push(values);
+        subjects: Vec<MaskSubject>,
+    ) -> Result<Vec<(MaskSubject, Sender)>, StoreError> {
+        let mut others = Vec::new();
+        for subject in subjects {
+            if !self.is_deployment_of(execution, &subject).await? {
+                others.push(subject);
             }
         }
         let mut loader = MaskLoader::new(self.store, self.secrets, MaskFilter::default());
-        let summaries = loader.summaries(&senders).await?;
-        for (index, summary) in summaries.into_iter().enumerate() {
-            let mask = loader.mask(&senders[index], summary).await?;
-            let found = mask.secrets_in(&contents[index]);
-            self.record(&MaskSubject::Execution(execution), &found).await?;
+        let summaries = loader.summaries(&others).await?;
+        let mut senders = Vec::new();
+        for (subject, summary) in others.into_iter().zip(summaries) {
+            // Only the summary tells which deployment a task graph belongs to.
+            if let Some(deployment) = summary.as_ref().and_then(deployment_of)
+                && self.is_deployment_of(execution, &deployment).await?
+            {
+                continue;
+            }
+            let mask = loader.mask(&subject, summary).await?;
+            if !mask.matchers.is_empty() {
+                let receiver = MaskSubject::Execution(execution);
+                senders.push((subject, Sender { mask, receiver }));
+            }
         }
-        Ok(())
+        Ok(senders)
+    }
+
+    /// Records the secrets in the values that an execution reads from another deployment.
+    ///
+    /// # Errors
+    /// Fails like [`Self::record`].
+    pub async fn record_received(self, sender: &Sender, values: &[&Value]) -> Result<(), StoreError> {
+        self.record(&sender.receiver, &sender.mask.secrets_in(values)).await
     }
 
     pub(crate) async fn is_deployment_of(
@@ -126,8 +164,9 @@ impl<'a> SecretRecorder<'a> {
         }
         let loader = MaskLoader::new(self.store, self.secrets, MaskFilter::default());
         let summary = loader.summary(&MaskSubject::Execution(execution)).await?;
-        let own = summary.and_then(|summary| Some(MaskSubject::Deployment(summary.tenant, summary.deployment?)));
-        let Some(own) = own else { return Ok(false) };
+        let Some(own) = summary.as_ref().and_then(deployment_of) else {
+            return Ok(false);
+        };
         let is_own = own == *subject;
         DEPLOYMENTS.lock().put(execution, own);
         Ok(is_own)

@@ -49,7 +49,7 @@ async fn blueprints(session: &Session, selection: Selection<Blueprint>) -> Liste
             "_include: a page can contain at most {PLANS_MAX} plans; lower _size"
         )));
     }
-    let budget = Arc::new(MemoryBudget::for_response("the plans of the page"));
+    let budget = conclave_services::request_budget(MemoryBudget::for_response("the plans of the page"));
     for blueprint in &mut page.items {
         let plan = session.blueprint_plan(blueprint).await?;
         let budget = Arc::clone(&budget);
@@ -69,7 +69,7 @@ async fn get(session: &Session, id: BlueprintId, options: GetOptions) -> Result<
     let include = Include::of::<Blueprint>(options._include.as_deref())?;
     if include.omits(&["plan"]) {
         let json = object::stored_fields::<Blueprint>(session, id, &include).await?;
-        return Ok(Rendered::from_json(json));
+        return Ok(Rendered::object(json, include));
     }
     let blueprint = session.get(id).await?;
     render_with_plan(session, blueprint, include)

@@ -4,9 +4,12 @@ use std::time::{Duration, Instant};
 
 use axum::http::request::Parts;
 use conclave_auth::Permission;
-use conclave_model::{ErrorCode, FollowChanges, NodeInstance, Operation, Strictness};
-use conclave_services::{Error, Result, Session};
-use conclave_store::TrackedList;
+use conclave_model::{
+    ChangeEvent, Deployment, ErrorCode, Event, Execution, FollowChanges, NodeInstance, Operation, Strictness,
+};
+use conclave_runtime::{Payer, Reservation};
+use conclave_services::{Error, ObjectMask, Result, Session};
+use conclave_store::{JsonText, TrackedList};
 
 use crate::authentication::authenticate;
 use crate::input::header_str;
@@ -32,6 +35,10 @@ struct Subscription {
     request: Parts,
     kinds: Vec<TrackedList>,
     cursor: i64,
+    /// The number of changes to read at a time. It shrinks while their objects do not fit into the memory.
+    batch_size: i64,
+    /// The memory of the latest batch, which the client may still be receiving.
+    memory: Reservation,
 }
 
 fn expired(cursor: i64) -> Error {
@@ -66,10 +73,12 @@ async fn stream(session: &Session, options: FollowChanges, state: RestState, req
         |kind: &TrackedList| options.kind.is_empty() || options.kind.iter().any(|name| name == kind.name);
     let kinds = TrackedList::ALL.into_iter().filter(is_requested).collect();
     let subscription = Subscription {
+        memory: state.memory.reserve(Payer::User(session.principal.user.id)),
         state,
         request,
         kinds,
         cursor,
+        batch_size: BATCH_SIZE,
     };
     let chunks = futures::stream::unfold(
         (subscription, Duration::ZERO),
@@ -82,14 +91,30 @@ async fn stream(session: &Session, options: FollowChanges, state: RestState, req
     Ok(EventStream::new(chunks))
 }
 
+async fn mask_changes(caller: &Session, mask: &ObjectMask, changes: &mut [(i64, ChangeEvent)]) -> Result<()> {
+    let objects = Vec::from_iter(changes.iter_mut().filter_map(|(_, change)| change.object.as_mut()));
+    let mut texts = Vec::from_iter(objects.iter().map(|object| JsonText(object.to_string())));
+    caller.mask_objects(mask, &mut texts).await?;
+    for (object, text) in objects.into_iter().zip(texts) {
+        *object = text.decode()?;
+    }
+    Ok(())
+}
+
 impl Subscription {
     /// Waits for the next batch of events. `None` ends the stream; the client then reconnects and either gets the error
     /// or moves to another node.
     async fn next_events(&mut self, idle_timeout: Duration) -> Option<String> {
         let started = Instant::now();
         loop {
-            match self.poll(started.elapsed() >= idle_timeout).await {
-                Ok(Some(text)) => return Some(text),
+            let memory = self.memory.clone();
+            memory.clear();
+            match memory.scope(self.poll(started.elapsed() >= idle_timeout)).await {
+                Ok(Some(text)) => {
+                    self.batch_size = (2 * self.batch_size).min(BATCH_SIZE);
+                    return Some(text);
+                }
+                Err(_) if memory.shortage().is_some() && self.batch_size > 1 => self.batch_size /= 2,
                 Err(error) if !error.is_transient() || started.elapsed() > 3 * HEARTBEAT_INTERVAL => {
                     tracing::info!(%error, "a change stream failed");
                     return None;
@@ -101,29 +126,27 @@ impl Subscription {
 
     async fn poll(&mut self, is_heartbeat_due: bool) -> Result<Option<String>> {
         let store = &self.state.store;
-        let positions = self.cursor + 1..=(self.cursor + BATCH_SIZE).min(*store.changes_follow().await?.end());
+        let positions = self.cursor + 1..=(self.cursor + self.batch_size).min(*store.changes_follow().await?.end());
         if positions.is_empty() && !is_heartbeat_due {
             return Ok(None);
         }
         let caller = authenticate(&self.request, &self.state, PERMISSION.into()).await?;
         let mut events = Vec::new();
         for kind in self.kinds.iter().filter(|_| !positions.is_empty()) {
-            let permission = match kind.name {
-                "deployments" => Permission::DeploymentList,
-                "executions" => Permission::ExecutionList,
-                "node_instances" => Permission::NodeInstanceList,
-                "operations" => Permission::Operations,
-                _ => PERMISSION,
+            let (permission, mask) = match kind.name {
+                "deployments" => (Permission::DeploymentList, ObjectMask::of::<Deployment>()),
+                "executions" => (Permission::ExecutionList, ObjectMask::of::<Execution>()),
+                "node_instances" => (Permission::NodeInstanceList, ObjectMask::of::<NodeInstance>()),
+                "operations" => (Permission::Operations, ObjectMask::of::<Operation>()),
+                "events" => (PERMISSION, ObjectMask::of::<Event>()),
+                other => return Err(Error::internal(format!("the changes of {other} have no type"))),
             };
             let Some(scope) = caller.scope_for_permission(permission) else {
                 continue;
             };
             let mut changes = store.changes(*kind, &scope, &positions).await?;
-            match permission {
-                Permission::NodeInstanceList => caller.mask_changes::<NodeInstance>(&mut changes).await?,
-                Permission::ExecutionList => caller.mask_execution_changes(&mut changes).await?,
-                Permission::Operations => caller.mask_changes::<Operation>(&mut changes).await?,
-                _ => {}
+            if let Some(mask) = mask.filter(|_| caller.needs_masks()) {
+                mask_changes(&caller, mask, &mut changes).await?;
             }
             events.extend(changes.into_iter().map(|(position, change)| {
                 let change = serde_json::json!(change);

@@ -3,7 +3,8 @@
 use conclave_model::{
     DeploymentUpdate, ErrorCode, Evaluation, Modification, Node, NodeInstance, NodeInstanceId, UpdateId,
 };
-use conclave_services::{HasOperationOutput, NODE_EVALUATION_FIELDS, Result, Session};
+use conclave_services::{NODE_EVALUATION_FIELDS, Result, Session};
+use conclave_store::JsonText;
 
 use crate::list::{Listed, Selection, list};
 use crate::object;
@@ -50,7 +51,7 @@ pub(super) fn routes() -> Vec<Route> {
         POST "/deployment-updates/{id}/update/finalize", DeploymentUpdateCreate => Session::update_get(id: Path)
             .audited("");
         /// Lists the changes of the number of node instances.
-        GET "/deployment-modifications", DeploymentModificationList => modifications(selection: Raw);
+        GET "/deployment-modifications", DeploymentModificationList => list<Modification>(selection: Raw);
         /// Starts to add or remove node instances.
         POST "/deployment-modifications", DeploymentModify =>
             Session::modification_start(request: Body)
@@ -58,7 +59,7 @@ pub(super) fn routes() -> Vec<Route> {
                 .audited("deployment_id nodes context:keys");
         /// Returns a modification.
         GET "/deployment-modifications/{id}", DeploymentModificationGet =>
-            object::get_masked<Modification>(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
+            object::get<Modification>(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Finishes a modification, which deletes the removed instances.
         POST "/deployment-modifications/{id}/finish", DeploymentModificationFinish =>
             Session::modification_end[true](id: Path).errors(&[ErrorCode::ModificationEnded]).audited("");
@@ -87,9 +88,9 @@ async fn update(session: &Session, id: UpdateId, options: GetOptions) -> Result<
     let json = if include.omits(&["deployment_plan"]) {
         object::stored_fields::<DeploymentUpdate>(session, id, &include).await?
     } else {
-        include.render(&session.update_get(id).await?)?
+        JsonText::of(&session.update_get(id).await?)?
     };
-    Ok(Rendered::from_json(json))
+    Ok(Rendered::object(json, include))
 }
 
 async fn node_instance(
@@ -99,12 +100,12 @@ async fn node_instance(
     fields: GetOptions,
 ) -> Result<Rendered<NodeInstance>> {
     let include = Include::of::<NodeInstance>(fields._include.as_deref())?;
-    let json = if include.omits(NodeInstance::OUTPUT_FIELDS) {
+    let json = if include.omits(&["runtime_properties"]) {
         object::stored_fields::<NodeInstance>(session, id, &include).await?
     } else {
-        include.render(&session.node_instance_get(id, options).await?)?
+        JsonText::of(&session.node_instance_get(id, options).await?)?
     };
-    Ok(Rendered::from_json(json))
+    Ok(Rendered::object(json, include))
 }
 
 pub(super) async fn nodes(session: &Session, options: Evaluation, selection: Selection<Node>) -> Listed<Node> {
@@ -113,7 +114,7 @@ pub(super) async fn nodes(session: &Session, options: Evaluation, selection: Sel
     }
     let mut page = selection.fetch_included_with(session, NODE_EVALUATION_FIELDS).await?;
     session.nodes_evaluate(&mut page.items, &options).await?;
-    selection.respond_unparsed(page, None).await
+    selection.respond_unparsed(page)
 }
 
 pub(super) async fn node_instances(
@@ -121,25 +122,10 @@ pub(super) async fn node_instances(
     options: Evaluation,
     selection: Selection<NodeInstance>,
 ) -> Listed<NodeInstance> {
-    let include = selection.include::<NodeInstance>()?;
-    let has_properties = !include.omits(NodeInstance::OUTPUT_FIELDS);
-    let is_unchanged = session.principal.is_sys_admin() && !options._evaluate_functions;
-    if !has_properties || is_unchanged {
-        let page = selection.fetch_included(session).await?;
-        return selection.respond_unparsed(page, None).await;
+    if !options._evaluate_functions || selection.include::<NodeInstance>()?.omits(&["runtime_properties"]) {
+        return list(session, selection).await;
     }
     let mut page = selection.fetch(session).await?;
-    session.mask_output(&mut page.items).await?;
     session.node_instances_evaluate(&mut page.items, &options).await?;
-    selection.respond(page).await
-}
-
-async fn modifications(session: &Session, selection: Selection<Modification>) -> Listed<Modification> {
-    if selection.include::<Modification>()?.omits(Modification::OUTPUT_FIELDS) {
-        let page = selection.fetch_included(session).await?;
-        return selection.respond_unparsed(page, None).await;
-    }
-    let mut page = selection.fetch(session).await?;
-    session.mask_output(&mut page.items).await?;
     selection.respond(page).await
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::http::request::Parts;
 use conclave_model::{
-    CreateDeployment, CreateDeploymentOptions, Dependency, Deployment, DeploymentGroup, DeploymentId,
+    CreateDeployment, CreateDeploymentOptions, Dependency, Deployment, DeploymentGroup, DeploymentHealth, DeploymentId,
     DeploymentWorkflows, ErrorCode, GetDeploymentOptions, HealthFilters, HealthReport, New, VisibilityLevel,
 };
 use conclave_runtime::compute;
@@ -134,9 +134,9 @@ async fn get(
     let json = if include.omits(&["workflows", "labels"]) && !has_options {
         object::stored_fields::<Deployment>(session, id, &include).await?
     } else {
-        include.render(&session.deployment_get(id, options).await?)?
+        JsonText::of(&session.deployment_get(id, options).await?)?
     };
-    Ok(Rendered::from_json(json))
+    Ok(Rendered::object(json, include))
 }
 
 pub(super) async fn deployments(session: &Session, selection: Selection<Deployment>) -> Listed<Deployment> {
@@ -146,7 +146,7 @@ pub(super) async fn deployments(session: &Session, selection: Selection<Deployme
         let stored = std::mem::take(&mut page.items);
         page.items = compute(move || with_workflow_lists(stored)).await??;
     }
-    selection.respond_unparsed(page, None).await
+    selection.respond_unparsed(page)
 }
 
 /// Turns each deployment's stored map of workflows into the list that clients expect. Most deployments have the same
@@ -180,7 +180,9 @@ async fn health(
     let report = session
         .deployment_health(&selection.resolve(session).await?, filters)
         .await?;
-    Ok(Rendered::from_json(serde_json::to_string(&report)?))
+    let items = report.page.items.iter().map(JsonText::of).collect::<Result<_, _>>()?;
+    let envelope = serde_json::json!({"metadata": report.page.metadata, "counts": report.counts});
+    Ok(Rendered::page::<DeploymentHealth>(items, Include::default(), &envelope))
 }
 
 async fn create(

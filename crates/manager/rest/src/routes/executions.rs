@@ -4,7 +4,9 @@ use conclave_model::{
     DeleteExecutions, DeletedExecutions, Deployment, ErrorCode, Execution, ExecutionDetails, ExecutionFilters,
     ExecutionGroup, ExecutionId, List, Schedule,
 };
-use conclave_services::{PARAMETER_MASK_FIELDS, Result, Session, with_next_occurrences};
+use conclave_runtime::compute;
+use conclave_services::{Result, Session, with_next_occurrences};
+use conclave_store::JsonText;
 
 use crate::list::{Listed, Selection, list};
 use crate::object;
@@ -84,11 +86,11 @@ pub(super) fn routes() -> Vec<Route> {
 /// Clients poll this route, so `waits_for` is not queried if `_include` omits it.
 async fn get(session: &Session, id: ExecutionId, options: GetOptions) -> Result<Rendered<ExecutionDetails>> {
     let include = Include::of::<ExecutionDetails>(options._include.as_deref())?;
-    let json = match include.omits(&["waits_for", "can_resume", "parameters"]) {
+    let json = match include.omits(&["waits_for", "can_resume"]) {
         true => object::stored_fields::<Execution>(session, id, &include).await?,
-        false => include.render(&session.execution_get(id).await?)?,
+        false => JsonText::of(&session.execution_get(id).await?)?,
     };
-    Ok(Rendered::from_json(json))
+    Ok(Rendered::object(json, include))
 }
 
 async fn executions(
@@ -102,12 +104,7 @@ async fn executions(
     if let Some(group) = &filters._group_id {
         selection.require("execution_group_id", &[group]);
     }
-    let shows_parameters = !selection.include::<Execution>()?.omits(&["parameters"]);
-    let needed = if shows_parameters { PARAMETER_MASK_FIELDS } else { &[] };
-    let mut page = selection.fetch_included_with(session, needed).await?;
-    if shows_parameters {
-        session.mask_listed_parameters(&mut page.items).await?;
-    }
+    let page = selection.fetch_included(session).await?;
     // After deleting a deployment, a client polls its executions until the deployment is gone. An empty list therefore
     // returns 404 if the deployment does not exist.
     for id in selection
@@ -118,7 +115,7 @@ async fn executions(
         let only_id = Include::of::<Deployment>(Some("id"))?;
         object::stored_fields::<Deployment>(session, id.clone().into(), &only_id).await?;
     }
-    selection.respond_unparsed(page, None).await
+    selection.respond_unparsed(page)
 }
 
 async fn delete(
@@ -140,5 +137,6 @@ async fn schedules(session: &Session, selection: Selection<Schedule>) -> Listed<
         return list(session, selection).await;
     }
     let page = selection.fetch_unparsed(session).await?;
-    selection.respond_unparsed(page, Some(with_next_occurrences)).await
+    let complete = |stored: JsonText| Result::<_>::Ok(JsonText::of(&with_next_occurrences(stored.decode()?))?);
+    selection.respond_unparsed(compute(move || page.try_map(complete)).await??)
 }

@@ -1,17 +1,17 @@
 //! Routes for stored task graphs, and for the state that a plugin's workflow code reports.
 
-use axum::Json;
 use axum::http::request::Parts;
 use conclave_model::{
     ErrorCode, Operation, OperationFilters, OperationId, OperationState, TasksGraph, UpdateOperation,
 };
-use conclave_services::{HasOperationOutput, Result, Session};
+use conclave_services::{Result, Session};
+use conclave_store::JsonText;
 use serde_json::json;
 
 use crate::agent_api::TaskCaller;
 use crate::list::{Listed, Selection, list};
 use crate::object;
-use crate::reply::{GetOptions, Rendered};
+use crate::reply::{GetOptions, Include, Rendered};
 use crate::route_table::Route;
 use crate::state::RestState;
 
@@ -62,14 +62,7 @@ async fn operations(
     if filters.skip_internal {
         selection.require("type", &["RemoteWorkflowTask", "SubgraphTask"]);
     }
-    let has_parameters = !selection.include::<Operation>()?.omits(Operation::OUTPUT_FIELDS);
-    if !has_parameters || session.principal.is_sys_admin() {
-        let page = selection.fetch_included(session).await?;
-        return selection.respond_unparsed(page, None).await;
-    }
-    let mut page = selection.fetch(session).await?;
-    session.mask_output(&mut page.items).await?;
-    selection.respond(page).await
+    list(session, selection).await
 }
 
 async fn operation(
@@ -82,12 +75,14 @@ async fn operation(
     // A Python agent treats an operation that is already started as interrupted, so a task that it has not taken yet is
     // reported as `sent`.
     let caller = TaskCaller::from_headers(&state, &parts.headers).await?;
-    if caller.is_some_and(|TaskCaller { task, .. }| task.taken_by.is_none() && task.offer.id == id) {
-        return Ok(Rendered::from_response(Json(
-            json!({"id": id, "state": OperationState::Sent, "parameters": {}}),
-        )));
+    if let Some(TaskCaller { agent, task, .. }) = caller
+        && task.taken_by.is_none()
+        && task.offer.id == id
+    {
+        let sent = json!({"id": id, "tenant_name": agent.tenant, "state": OperationState::Sent, "parameters": {}});
+        return Ok(Rendered::object(JsonText::of(&sent)?, Include::default()));
     }
-    object::get_masked::<Operation>(session, id, options).await
+    object::get::<Operation>(session, id, options).await
 }
 
 async fn operation_update(

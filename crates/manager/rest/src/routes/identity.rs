@@ -2,7 +2,7 @@
 
 use conclave_model::{ErrorCode, GetData, List, Permission, Tenant, Token, User, UserGroup};
 use conclave_services::{Result, Session};
-use conclave_store::PublicView;
+use conclave_store::View;
 
 use crate::list::{Listed, Paging, Selection, list};
 use crate::reply::Model;
@@ -133,7 +133,7 @@ pub(super) fn routes() -> Vec<Route> {
     }
 }
 
-async fn list_with_data<T: PublicView + Model>(
+async fn list_with_data<T: View + Model>(
     session: &Session,
     options: GetData,
     mut selection: Selection<T>,

@@ -6,7 +6,7 @@ use conclave_model::{
 };
 use conclave_services::rules::SearchTarget;
 use conclave_services::{Result, Session, rules};
-use conclave_store::{NestedItem, Operator, Page, PublicView, View};
+use conclave_store::{NestedItem, Operator, Page, View};
 use serde::de::DeserializeOwned;
 
 use crate::list::{Listed, Selection, list};
@@ -62,7 +62,7 @@ fn narrow<T: View>(selection: &mut Selection<T>, subject: &'static SearchTarget,
     Ok(names)
 }
 
-async fn plain<T: PublicView + Model>(
+async fn plain<T: View + Model>(
     session: &Session,
     subject: &'static SearchTarget,
     mut selection: Selection<T>,

@@ -48,10 +48,7 @@ pub(super) async fn read_batch<Access>(
     if hash_count <= MAX_HASHES_FOR_CACHED_PLAN {
         return client.read(sql, parameters).await;
     }
-    client
-        .query_uncached(sql, parameters)
-        .await
-        .map_err(StoreError::from_read)
+    client.read_uncached(sql, parameters).await
 }
 
 fn location(row: &Row) -> ObjectLocation {

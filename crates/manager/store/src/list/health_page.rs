@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use conclave_model::{DeploymentSummary, HealthFilters, HealthStatus};
 use tokio_postgres::Row;
 
-use super::{Conditions, ListQuery, Resource, classify_query_error, conditions};
+use super::{Conditions, ListQuery, Resource, conditions};
 use crate::{Store, StoreError};
 
 /// The fields that `health.summary_counts` has totals for, beside labels.
@@ -270,7 +270,6 @@ impl Store {
     /// Plans the statement for its values, because a filter can select one deployment or all of them.
     async fn read_summaries(&self, (sql, conditions): (String, Conditions)) -> Result<Vec<Row>, StoreError> {
         let client = self.client().await?;
-        let rows = client.query_uncached(&sql, &conditions.parameters()).await;
-        rows.map_err(classify_query_error)
+        client.read_uncached(&sql, &conditions.parameters()).await
     }
 }

@@ -41,13 +41,13 @@ impl NestedItem {
             Self::ScalingGroups => (
                 "jsonb_each(t.scaling_groups) g",
                 "g.key",
-                "jsonb_build_object('deployment_id', t.id, 'name', g.key, 'members', g.value -> 'members',
-                    'properties', g.value -> 'properties')",
+                "jsonb_build_object('deployment_id', t.id, 'tenant_name', t.tenant_name, 'name', g.key,
+                    'members', g.value -> 'members', 'properties', g.value -> 'properties')",
             ),
             Self::Capabilities => (
                 "jsonb_each(t.capabilities) c",
                 "c.key",
-                "jsonb_build_object('deployment_id', t.id,
+                "jsonb_build_object('deployment_id', t.id, 'tenant_name', t.tenant_name,
                     'capabilities', jsonb_agg(jsonb_build_object(c.key, c.value) ORDER BY c.key))",
             ),
             Self::NodeTypes => (
@@ -89,7 +89,7 @@ impl Store {
         let clauses = conditions.clauses[object_clause_count..].iter();
         let item_filter: String = clauses.map(|clause| format!(" AND {clause}")).collect();
         let (sort_name, group_by) = match kind {
-            NestedItem::Capabilities => ("t.id", " GROUP BY t.row_id, t.id"),
+            NestedItem::Capabilities => ("t.id", " GROUP BY t.row_id, t.id, t.tenant_name"),
             _ => (name, ""),
         };
         // Clients identify a workflow by its name, even if blueprints define it differently.

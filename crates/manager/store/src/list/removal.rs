@@ -1,5 +1,6 @@
 //! Deletes the objects that match a list query.
 
+use conclave_types::ExecutionId;
 use jiff::Timestamp;
 
 use super::{ListQuery, Resource, classify_query_error, conditions};
@@ -56,7 +57,7 @@ impl Store {
 
     /// Deletes ended executions and their events, if they were created no later than `until` and are not among the
     /// latest `keep`. Executions that are still needed are kept: those that created a deployment, and those of
-    /// unfinished updates and modifications. Returns the number deleted.
+    /// unfinished updates and modifications. Returns their IDs.
     ///
     /// # Errors
     /// [`StoreError::BadQuery`] if the query uses an unsupported field.
@@ -66,7 +67,7 @@ impl Store {
         query: &ListQuery,
         until: Option<Timestamp>,
         keep: i32,
-    ) -> Result<u64, StoreError> {
+    ) -> Result<Vec<ExecutionId>, StoreError> {
         let query = &within(scope, query);
         let mut conditions = conditions(Resource::EXECUTIONS, query)?;
         let until = conditions.bind(until);
@@ -77,14 +78,12 @@ impl Store {
                     AND e.status IN {ENDED}
                     AND (${until}::timestamptz IS NULL OR e.created_at <= ${until})
                     AND {IS_UNREFERENCED}
-                ORDER BY e.created_at DESC, e.id OFFSET ${keep})",
+                ORDER BY e.created_at DESC, e.id OFFSET ${keep}) RETURNING id",
             conditions.where_clause()
         );
         let client = self.writer(scope).await?;
-        client
-            .execute(&sql, &conditions.parameters())
-            .await
-            .map_err(classify_query_error)
+        let rows = client.write_rows(&sql, &conditions.parameters()).await?;
+        Ok(rows.iter().map(|row| ExecutionId(row.get(0))).collect())
     }
 }
 

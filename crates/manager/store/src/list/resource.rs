@@ -35,21 +35,8 @@ pub trait View: DeserializeOwned + Send + 'static {
     type Id: std::fmt::Display + Send;
 }
 
-/// A view whose objects can be shown as they are stored. The others contain unmasked output of operations, so the
-/// generic handlers do not accept them.
-pub trait PublicView: View {}
-
-macro_rules! public_view {
-    ($model:ident) => {
-        impl PublicView for $model {}
-    };
-    ($model:ident needs_mask) => {};
-}
-
 macro_rules! views {
-    ($($model:ident $resource:ident $id:ident $($needs_mask:ident)?,)*) => {
-        $(public_view!($model $($needs_mask)?);)*
-
+    ($($model:ident $resource:ident $id:ident,)*) => {
         $(impl View for $model {
             const RESOURCE: Resource = Resource::$resource;
             type Id = $id;
@@ -85,10 +72,10 @@ views! {
     ExecutionGroup EXECUTION_GROUPS ExecutionGroupId,
     Filter DEPLOYMENTS_FILTERS FilterId,
     LogBundle LOG_BUNDLES LogBundleId,
-    Modification MODIFICATIONS ModificationId needs_mask,
+    Modification MODIFICATIONS ModificationId,
     Node NODES NodeId,
-    NodeInstance NODE_INSTANCES NodeInstanceId needs_mask,
-    Operation OPERATIONS OperationId needs_mask,
+    NodeInstance NODE_INSTANCES NodeInstanceId,
+    Operation OPERATIONS OperationId,
     Plugin PLUGINS PluginId,
     PluginsUpdate PLUGINS_UPDATES PluginsUpdateId,
     Schedule SCHEDULES ScheduleId,

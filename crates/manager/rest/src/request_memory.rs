@@ -1,0 +1,173 @@
+//! Charges the bodies and responses of requests to the node's pool of memory.
+//!
+//! A read reserves memory for its rows and evaluations as they arrive, and keeps the size of its response reserved
+//! until the client has received it.
+
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody as _, to_bytes};
+use axum::extract::{Request, State};
+use axum::http::Method;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use conclave_runtime::{MemoryShortage, Reservation};
+use conclave_services::{Error, Result};
+use futures::StreamExt;
+
+use crate::error::Rejection;
+use crate::state::RestState;
+
+/// The memory that one parsed JSON value takes, with the copies that handlers make.
+const BYTES_PER_VALUE: usize = 160;
+const READ_TIMEOUT: Duration = Duration::from_secs(300);
+/// The time after which a read that waits for memory gets a 503.
+const TURN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Marks a response whose only error is that other requests use the memory.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MemoryBusy;
+
+/// Returns the memory that JSON needs once it is parsed, which can be 70 times the size of its text.
+pub(crate) fn parsed_size(json: &[u8]) -> usize {
+    let values = json.iter().filter(|byte| matches!(byte, b',' | b'[' | b':')).count();
+    3 * json.len() + values * BYTES_PER_VALUE
+}
+
+/// Reads a body of at most `limit` bytes. Keep the reservation for as long as the parsed body.
+pub(crate) async fn read_body(reservation: &Reservation, body: Body, limit: usize) -> Result<Bytes> {
+    let too_large = |message| Error::bad_request(message).with_status(413);
+    let reading = async {
+        let mut chunks = body.into_data_stream();
+        let mut content = Vec::new();
+        while let Some(chunk) = chunks.next().await {
+            let chunk =
+                chunk.map_err(|error| Error::bad_request(format!("failed to read the request body: {error}")))?;
+            if content.len() + chunk.len() > limit {
+                return Err(too_large(format!("the request body is larger than {limit} bytes")));
+            }
+            match reservation.add(parsed_size(&chunk)) {
+                Ok(()) => content.extend_from_slice(&chunk),
+                Err(MemoryShortage::TooLarge { limit_mb }) => {
+                    let message = format!("the request body would need more than {limit_mb} MB of memory");
+                    return Err(too_large(message));
+                }
+                Err(busy) => return Err(busy.into()),
+            }
+        }
+        Ok(content.into())
+    };
+    let timed_out = |_| Error::bad_request("timed out reading the request body");
+    tokio::time::timeout(READ_TIMEOUT, reading).await.map_err(timed_out)?
+}
+
+/// Serves a read with a reservation, which [`limit_reads`] then finds in the response.
+pub(crate) async fn serve_read(reservation: Reservation, serve: impl Future<Output = Result<Response>>) -> Response {
+    let served = reservation.scope(serve).await;
+    // A handler can show an error as part of a successful response, as that of an output.
+    let checked = reservation.shortage().map_or(served, |shortage| Err(shortage.into()));
+    let mut response = checked.map_err(Rejection).into_response();
+    response.extensions_mut().insert(reservation);
+    response
+}
+
+/// Lets a GET request that found no memory wait for its turn, and keeps each response's memory reserved.
+pub(crate) async fn limit_reads(State(state): State<RestState>, request: Request, next: Next) -> Response {
+    if request.method() != Method::GET || !request.body().is_end_stream() {
+        return keep_reserved(next.run(request).await).await;
+    }
+    let (parts, _empty) = request.into_parts();
+    let deadline = tokio::time::Instant::now() + TURN_TIMEOUT;
+    let mut turn = None;
+    loop {
+        let request = Request::from_parts(parts.clone(), Body::empty());
+        let response = keep_reserved(next.clone().run(request).await).await;
+        let is_busy = response.extensions().get::<MemoryBusy>().is_some();
+        let Some(reservation) = response.extensions().get::<Reservation>().filter(|_| is_busy) else {
+            return response;
+        };
+        let has_memory = reservation.release_for_retry();
+        let waiting = async {
+            if turn.is_none() {
+                turn = Some(state.memory.take_turn().await);
+            }
+            has_memory.await;
+        };
+        if tokio::time::Instant::now() >= deadline || tokio::time::timeout_at(deadline, waiting).await.is_err() {
+            return response;
+        }
+    }
+}
+
+/// The bytes of a response, which the server drops once it has sent them.
+struct ReservedBytes {
+    bytes: Bytes,
+    _reservation: Reservation,
+}
+
+impl AsRef<[u8]> for ReservedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Shrinks or grows the reservation of a read to the size of its response, and ties it to the body.
+async fn keep_reserved(mut response: Response) -> Response {
+    // A body of unknown size is a stream.
+    if !response.status().is_success() || response.body().size_hint().exact().is_none() {
+        return response;
+    }
+    let Some(reservation) = response.extensions_mut().remove::<Reservation>() else {
+        return response;
+    };
+    let (parts, body) = response.into_parts();
+    let bytes = match to_bytes(body, usize::MAX).await {
+        Ok(bytes) => bytes,
+        Err(error) => return Rejection(Error::internal(error.to_string())).into_response(),
+    };
+    if let Err(shortage) = reservation.resize(bytes.len()) {
+        let mut rejection = Rejection::from(shortage).into_response();
+        rejection.extensions_mut().insert(reservation);
+        return rejection;
+    }
+    let reserved = ReservedBytes {
+        bytes,
+        _reservation: reservation,
+    };
+    Response::from_parts(parts, Bytes::from_owner(reserved).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use conclave_runtime::{MemoryPool, Payer};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_body_is_charged_for_its_bytes_and_its_values() {
+        let pool = MemoryPool::new(8 << 20);
+        let read = async |text: String| {
+            let reservation = pool.reserve(Payer::User(1));
+            let read = read_body(&reservation, text.into(), 2 << 20).await;
+            read.map(|_| reservation).map_err(|error| error.status)
+        };
+        assert_eq!(read("a".repeat(3 << 20)).await.err(), Some(413));
+        assert_eq!(read("0,".repeat(50_000)).await.err(), Some(413));
+        let _first = read("a".repeat(1 << 20)).await.unwrap();
+        assert_eq!(read("a".repeat(1 << 20)).await.err(), Some(503));
+        assert!(read("{}".into()).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_response_stays_reserved_until_its_bytes_are_dropped() {
+        let pool = MemoryPool::new(8 << 20);
+        let respond = async || {
+            let serve = async { Ok(vec![0_u8; 3 << 20].into_response()) };
+            keep_reserved(serve_read(pool.reserve(Payer::User(1)), serve).await).await
+        };
+        let unsent = to_bytes(respond().await.into_body(), usize::MAX).await.unwrap();
+        assert_eq!(respond().await.status(), 503);
+        drop(unsent);
+        assert_eq!(respond().await.status(), 200);
+    }
+}
