@@ -2,7 +2,7 @@
 //!
 //! Chunk boundaries are content-defined (FastCDC), so inserting bytes into a file changes only the chunk around them.
 //! The chunk sizes are part of the format: other sizes would produce other lists, and therefore other hashes for the
-//! same content (docs/decisions/0024).
+//! same content (docs/development/decisions/0024).
 //!
 //! A list that exceeds the store's size limit is split into several lists. A list of those lists then identifies the
 //! content.

@@ -1,8 +1,8 @@
 //! Watches the editable directories with inotify.
 //!
 //! This module does the recursion itself and uses `notify` only for one non-recursive watch per directory
-//! (docs/decisions/0024). It watches a directory before listing it, and reports the listed entries as events. Every new
-//! entry is therefore reported, whether it was created before or after the watch was added.
+//! (docs/development/decisions/0024). It watches a directory before listing it, and reports the listed entries as
+//! events. Every new entry is therefore reported, whether it was created before or after the watch was added.
 
 use std::ffi::OsStr;
 use std::io;

@@ -10,7 +10,7 @@
 //! consensus elects leaders and promotes primaries.
 //!
 //! [`detector`] is the pure decision logic, and [`Gossip`] performs the I/O around it. Neither knows how the results
-//! are used. docs/decisions/0013 explains why no gossip library is used.
+//! are used. docs/development/decisions/0013 explains why no gossip library is used.
 
 pub mod detector;
 mod error;

@@ -6,7 +6,7 @@
 //! process.
 //!
 //! This crate does not depend on the contents of the databases. It uses Raft only to commit commands and to read the
-//! applied state. See docs/reference/postgres.md.
+//! applied state. See docs/development/postgres.md.
 
 mod control_data;
 pub mod coordinator;

@@ -1,4 +1,4 @@
-//! The routes for management workers (docs/reference/messages.md#management-workers).
+//! The routes for management workers (docs/development/messages.md#management-workers).
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Upgrades the database to a newer major version (docs/decisions/0053-upgrade-postgresql-during-a-switchover.md).
+//! Upgrades the database to a newer major version
+//! (docs/development/decisions/0053-upgrade-postgresql-during-a-switchover.md).
 
 use std::path::PathBuf;
 use std::sync::Arc;

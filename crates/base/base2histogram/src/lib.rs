@@ -2,8 +2,8 @@
 //!
 //! This crate replaces the library of the same name through `[patch.crates-io]` in the workspace manifest. openraft is
 //! its only user. The upstream library builds 27 MiB of lookup tables when the first histogram is created, which is
-//! three quarters of an idle manager's heap (docs/decisions/0014). Only the API that openraft uses is implemented.
-//! Buckets are powers of two, and percentiles are interpolated within a bucket.
+//! three quarters of an idle manager's heap (docs/development/decisions/0014). Only the API that openraft uses is
+//! implemented. Buckets are powers of two, and percentiles are interpolated within a bucket.
 
 use std::fmt;
 use std::marker::PhantomData;

@@ -1,4 +1,4 @@
-//! The common record type for events and execution logs (docs/reference/messages.md#format).
+//! The common record type for events and execution logs (docs/development/messages.md#format).
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

@@ -121,7 +121,7 @@ impl AgentManager {
         Some(found)
     }
 
-    /// Sends a service task to an agent and waits for the reply (docs/reference/messages.md#agents).
+    /// Sends a service task to an agent and waits for the reply (docs/development/messages.md#agents).
     ///
     /// # Errors
     /// [`AgentManagerError::Unreachable`] if the agent does not reply within `timeout`, or

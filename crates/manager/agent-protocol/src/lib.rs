@@ -1,5 +1,5 @@
 //! The HTTPS protocol that host agents and management workers use to reach the managers
-//! (docs/reference/messages.md#agents).
+//! (docs/development/messages.md#agents).
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

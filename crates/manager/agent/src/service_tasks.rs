@@ -1,5 +1,5 @@
 //! Service tasks: requests that managers send to the agent itself, such as ping and upgrade
-//! (docs/reference/messages.md#agents).
+//! (docs/development/messages.md#agents).
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The decisions of the protocol between executors, workers and working directories (docs/architecture.md#executions).
+//! The decisions of the protocol between executors, workers and working directories
+//! (docs/development/architecture.md#executions).
 //!
 //! This crate does no I/O and reads no clock. `store`, `executor`, `worker` and `workdirs` call it, and `simulation`
 //! runs the same functions under seeded faults.

@@ -3,7 +3,7 @@
 //! [`EventSink`] stores the lines of a manager's own operations. [`EventPipeline`] stores the messages that other
 //! producers publish to this node's broker, and deduplicates them.
 //!
-//! The wire format is described in docs/reference/messages.md#format. This crate contains no AMQP code (see
+//! The wire format is described in docs/development/messages.md#format. This crate contains no AMQP code (see
 //! `messaging`) and no SQL (see `store`).
 
 mod content_ids;

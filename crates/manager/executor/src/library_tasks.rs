@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 /// The queue for operations that run on a manager.
 const MANAGEMENT_QUEUE: &str = "cloudify.management";
 
-/// Parses a worker message into an operation (docs/reference/operation-protocol.md#the-context).
+/// Parses a worker message into an operation (docs/development/operation-protocol.md#the-context).
 ///
 /// # Errors
 /// Fails if the context has no `task_name`.

@@ -1,4 +1,4 @@
-//! Commits an engine step together with its log lines and leases (docs/architecture.md#executions).
+//! Commits an engine step together with its log lines and leases (docs/development/architecture.md#executions).
 
 use std::time::Instant;
 

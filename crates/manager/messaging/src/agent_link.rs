@@ -1,4 +1,4 @@
-//! An agent's connection to one broker (docs/reference/messages.md#agents).
+//! An agent's connection to one broker (docs/development/messages.md#agents).
 
 use futures::StreamExt;
 use futures::stream::BoxStream;

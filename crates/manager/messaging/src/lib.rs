@@ -6,7 +6,7 @@
 //!
 //! Brokers are used for transport and never as storage. A publisher keeps important data until it is stored elsewhere.
 //! A consumer acknowledges a message after its commit, and must handle duplicates. This crate does not interpret the
-//! content of messages. See docs/reference/messages.md#the-broker.
+//! content of messages. See docs/development/messages.md#the-broker.
 
 mod access;
 mod agent_link;

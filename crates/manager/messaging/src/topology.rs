@@ -1,4 +1,4 @@
-//! Exchanges, queues and bindings of the virtual host `/` (docs/reference/messages.md#the-broker).
+//! Exchanges, queues and bindings of the virtual host `/` (docs/development/messages.md#the-broker).
 //!
 //! External producers declare the same objects. Their type and flags must match, or the broker closes the channel of
 //! the client that declares them second. For the same reason, the queue's size limit is a broker policy and not an

@@ -1,4 +1,4 @@
-//! Keeps the rollups in sync with InfluxDB and serves panel queries from them (docs/decisions/0061).
+//! Keeps the rollups in sync with InfluxDB and serves panel queries from them (docs/development/decisions/0061).
 //!
 //! Only the writer task changes a rollup's data, and only between two writes. This ensures that no point is missed or
 //! counted twice.

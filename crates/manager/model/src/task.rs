@@ -144,7 +144,7 @@ pub struct PostEvents {
     pub execution_id: Option<ExecutionId>,
     /// Attaches the lines to the group's first execution.
     pub execution_group_id: Option<ExecutionGroupId>,
-    /// In the format of docs/reference/messages.md, like `logs`.
+    /// In the format of docs/development/messages.md, like `logs`.
     pub events: Vec<Value>,
     pub logs: Vec<Value>,
     pub manager_name: Option<String>,

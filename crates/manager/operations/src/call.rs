@@ -1,4 +1,4 @@
-//! The description of an operation to run: its context (docs/reference/operation-protocol.md#the-context), its inputs
+//! The description of an operation to run: its context (docs/development/operation-protocol.md#the-context), its inputs
 //! and its node instances.
 
 use conclave_types::Credential;

@@ -1,5 +1,5 @@
-//! Builds the Cloudify context that is passed to an operation (docs/reference/operation-protocol.md#the-context). Does
-//! no I/O.
+//! Builds the Cloudify context that is passed to an operation (docs/development/operation-protocol.md#the-context).
+//! Does no I/O.
 
 use conclave_net::ApiAccess;
 use serde_json::{Map, Value, json};

@@ -1,4 +1,4 @@
-//! The `ctx` command, which scripts use to call the manager (docs/reference/operation-protocol.md#ctx-requests).
+//! The `ctx` command, which scripts use to call the manager (docs/development/operation-protocol.md#ctx-requests).
 //!
 //! One invocation takes about a millisecond, because it sends one request over a plain socket without an async runtime.
 

@@ -1,9 +1,9 @@
 //! Runs operations: scripts as processes that can call the `ctx` command, and plugin functions in Python.
 //!
 //! An operation is one step of a workflow on a node instance or on a relationship
-//! (docs/reference/operation-protocol.md). This crate takes an [`OperationCall`], runs it, and returns an [`Outcome`].
-//! It accesses log lines, blueprint files and stored runtime properties through [`OperationServices`], so the same
-//! runner serves both the management worker and a host agent.
+//! (docs/development/operation-protocol.md). This crate takes an [`OperationCall`], runs it, and returns an
+//! [`Outcome`]. It accesses log lines, blueprint files and stored runtime properties through [`OperationServices`], so
+//! the same runner serves both the management worker and a host agent.
 //!
 //! This crate must not depend on the store, the network between nodes, message brokers or workflows. It never retries
 //! an operation; the workflow decides on retries.

@@ -1,4 +1,4 @@
-//! The outcome of an operation, and its wire format (docs/reference/operation-protocol.md#replies).
+//! The outcome of an operation, and its wire format (docs/development/operation-protocol.md#replies).
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

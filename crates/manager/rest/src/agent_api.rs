@@ -1,4 +1,4 @@
-//! Routes for agents, on the internal port (docs/reference/messages.md#agents). Agents are not users, so each route
+//! Routes for agents, on the internal port (docs/development/messages.md#agents). Agents are not users, so each route
 //! uses its own kind of credential.
 
 use axum::body::{Body, Bytes};

@@ -1,5 +1,5 @@
 //! Cloudify routes that Conclave does not support, with the alternative for each
-//! (docs/decisions/0058-do-not-serve-the-routes-of-cloudifys-internal-workers.md).
+//! (docs/development/decisions/0058-do-not-serve-the-routes-of-cloudifys-internal-workers.md).
 
 use axum::http::{Method, Uri};
 use conclave_model::ErrorCode;

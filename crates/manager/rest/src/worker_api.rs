@@ -1,4 +1,4 @@
-//! Routes for management workers, on the internal port (docs/reference/messages.md#management-workers).
+//! Routes for management workers, on the internal port (docs/development/messages.md#management-workers).
 
 use std::collections::HashSet;
 

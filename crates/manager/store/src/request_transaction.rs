@@ -1,4 +1,5 @@
-//! One database transaction for a whole request (docs/decisions/0070-run-each-write-request-in-one-transaction.md).
+//! One database transaction for a whole request
+//! (docs/development/decisions/0070-run-each-write-request-in-one-transaction.md).
 //!
 //! Inside [`run`], all calls to the [`Store`](crate::Store) share one transaction, which begins with the first write.
 //! A call that has its own transaction is rolled back alone if it fails, so its caller can handle the error and

@@ -1,5 +1,5 @@
 //! Immutable, content-addressed directory trees, and local copies of them
-//! (docs/decisions/0063-store-deployment-directories-as-trees-that-commit-with-results.md).
+//! (docs/development/decisions/0063-store-deployment-directories-as-trees-that-commit-with-results.md).
 //!
 //! An *object* is a chunk of the file store's content format. A file is a [`Content`], and so is the listing of a
 //! directory, so one hash identifies a whole [`Tree`]. A [`Checkout`] commits local directories as such a tree to a

@@ -14,13 +14,13 @@ const MAX_FILE_LINES: usize = 800;
 /// Maximum number of characters in a line. rustfmt has the same limit, but skips comments, strings and many macros.
 const MAX_LINE_WIDTH: usize = 120;
 /// The page whose code map must mention every package in `crates/manager`.
-const ARCHITECTURE_PAGE: &str = "docs/architecture.md";
+const ARCHITECTURE_PAGE: &str = "docs/development/architecture.md";
 const CODE_MAP_HEADING: &str = "## Code map";
 /// Directories with Rust files that belong to no package of this workspace.
 const OTHER_SOURCE_DIRS: &[&str] = &["fuzz/src", "fuzz/fuzz_targets"];
 
 /// An architectural layer. A package's directory determines its layer, and so what it may depend on
-/// (docs/architecture.md).
+/// (docs/development/architecture.md).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Layer {
     Base,

@@ -95,7 +95,7 @@ impl Run {
     }
 
     /// Starts the workflow process. Its context is described in
-    /// docs/reference/operation-protocol.md#workflow-processes.
+    /// docs/development/operation-protocol.md#workflow-processes.
     fn start_process(&self, call: OperationCall, process_tasks: &Tasks) -> WorkflowProcess {
         let (operation_sender, operations) = mpsc::channel(CHANNEL_CAPACITY);
         let (messages, message_receiver) = mpsc::channel(CHANNEL_CAPACITY);

@@ -1,5 +1,5 @@
 //! Operations that run outside the execution's owner, in agents and management workers
-//! (docs/decisions/0054-store-remote-tasks-as-database-rows.md).
+//! (docs/development/decisions/0054-store-remote-tasks-as-database-rows.md).
 //!
 //! The entire state of such a task is its database row. The task therefore keeps running when the owner dies, and the
 //! next owner finds its reply.

@@ -3,7 +3,7 @@
 //! The settings are passed directly to Erlang (`erl -config`) instead of through `rabbitmq.conf`, and the server is
 //! started with `erl` instead of Debian's scripts. Both shorten every start: the server does not read the schemas of
 //! sixty plugins or translate a configuration, and no shell reads the distribution's files.
-//! `docs/decisions/0004-start-rabbitmq-directly-with-erl.md` has the measurements.
+//! `docs/development/decisions/0004-start-rabbitmq-directly-with-erl.md` has the measurements.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;

@@ -1,5 +1,5 @@
 //! Converts the exit code and output of a Python process into a result
-//! (docs/reference/operation-protocol.md#python-processes). Does no I/O.
+//! (docs/development/operation-protocol.md#python-processes). Does no I/O.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -59,7 +59,7 @@ pub(super) fn parse_result(code: i32, output: &[u8]) -> Result<Value, OperationE
 }
 
 impl crate::Outcome {
-    /// Parses the reply of a Python agent (docs/reference/operation-protocol.md#replies).
+    /// Parses the reply of a Python agent (docs/development/operation-protocol.md#replies).
     #[must_use]
     pub fn from_reply(body: &[u8]) -> Self {
         let reply: Value = crate::bounded_json::parse(body).unwrap_or_default();

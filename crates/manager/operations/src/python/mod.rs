@@ -343,7 +343,7 @@ impl Inner {
         self.options.files.join(CERTIFICATES_FILE)
     }
 
-    /// Returns the environment variables of an operation (docs/reference/operation-protocol.md#environment).
+    /// Returns the environment variables of an operation (docs/development/operation-protocol.md#environment).
     fn variables(
         &self,
         call: &OperationCall,

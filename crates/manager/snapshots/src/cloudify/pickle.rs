@@ -1,5 +1,5 @@
 //! Converts Python pickles of plain data, in protocols 2 to 5, to JSON
-//! (docs/decisions/0056-read-cloudifys-snapshots-with-a-custom-pickle-parser.md). This module does no I/O.
+//! (docs/development/decisions/0056-read-cloudifys-snapshots-with-a-custom-pickle-parser.md). This module does no I/O.
 
 use std::collections::HashMap;
 

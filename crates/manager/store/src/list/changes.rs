@@ -1,5 +1,5 @@
 //! The change feed for some lists, in an order that all nodes agree on
-//! (docs/decisions/0057-number-changes-after-they-commit.md).
+//! (docs/development/decisions/0057-number-changes-after-they-commit.md).
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Measures write outages and records them (docs/decisions/0074-measure-outages-with-a-heartbeat-in-the-database.md).
+//! Measures write outages and records them
+//! (docs/development/decisions/0074-measure-outages-with-a-heartbeat-in-the-database.md).
 //!
 //! The primary's node commits a heartbeat. An outage is the gap between two of them, so it is also measured if another
 //! node or a restarted manager commits the second one.
