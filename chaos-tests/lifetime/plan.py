@@ -8,7 +8,7 @@ from random import Random
 from .steps.registry import DEFINITIONS, Database, Definition, Kind
 
 # A fault must outlast the model's bound of 30 s to reveal a missing failover. The longest duration exceeds every
-# timeout of docs/operations/health.md#probes.
+# timeout of docs/operations/monitoring.md#probes.
 DURATION_WEIGHTS = {1: 2, 3: 2, 7: 3, 15: 3, 30: 1, 50: 7, 100: 1.5, 200: 0.3}
 ROUND = [Kind.WORK] * 8 + [Kind.ACTION] * 14 + [Kind.FAULT] * 7
 SECOND_FAULT_SHARE = 0.4

@@ -1,4 +1,5 @@
-//! The configuration keys that an operator has set for the whole cluster (docs/operations/settings.md).
+//! The configuration keys that an operator has set for the whole cluster
+//! (docs/operations/maintenance.md#cluster-settings).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! The records that tie the manager's database to this cluster (docs/operations/database-identity.md).
+//! The records that tie the manager's database to this cluster
+//! (docs/operations/recovery.md#the-database-was-restored-or-replaced).
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

@@ -1,4 +1,4 @@
-//! Keeps this node's services in discovery while it restarts (docs/operations/consul-api.md#restarts-and-failures).
+//! Keeps this node's services in discovery while it restarts (docs/reference/consul.md#restarts-and-failures).
 //!
 //! The restart ends when the leader declares the node alive again, or when the leader's timer expires.
 

@@ -1,4 +1,4 @@
-//! Computes the availability of a period from the recorded outages (docs/operations/availability.md).
+//! Computes the availability of a period from the recorded outages (docs/operations/monitoring.md#availability).
 
 use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::settings::{OUTAGES_SINCE, SettingError};

@@ -1,5 +1,5 @@
-//! The outage history (docs/operations/availability.md). It is kept in cluster settings, so every node serves
-//! it, also while the database is down.
+//! The outage history (docs/operations/monitoring.md#availability). It is kept in cluster settings, so every node
+//! serves it, also while the database is down.
 
 use std::collections::BTreeMap;
 

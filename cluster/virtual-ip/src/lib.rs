@@ -1,4 +1,4 @@
-//! Keeps one IP address on a ready node (docs/operations/virtual-ip.md).
+//! Keeps one IP address on a ready node (docs/operations/virtual-ip.md#a-virtual-ip).
 //!
 //! The Raft leader assigns the address to a node, usually to itself. That node adds the address to its interface with
 //! a short lifetime, and renews it only after a linearizable read has confirmed the assignment. `decide` makes these

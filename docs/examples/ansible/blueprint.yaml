@@ -1,5 +1,5 @@
 tosca_definitions_version: cloudify_dsl_1_5
-description: Runs an Ansible playbook. See docs/applications/ansible.md.
+description: Runs an Ansible playbook. See docs/applications/plugins.md#ansible.
 
 imports:
   - cloudify/types/types.yaml

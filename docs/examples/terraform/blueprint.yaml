@@ -1,5 +1,5 @@
 tosca_definitions_version: cloudify_dsl_1_5
-description: Applies a Terraform module. See docs/applications/terraform.md.
+description: Applies a Terraform module. See docs/applications/plugins.md#terraform.
 
 imports:
   - cloudify/types/types.yaml

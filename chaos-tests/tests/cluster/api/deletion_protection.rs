@@ -1,4 +1,4 @@
-//! Deletion protection (docs/applications/deletion-protection.md).
+//! Deletion protection (docs/applications/organizing.md#deletion-protection).
 
 use conclave_chaos_tests::{Api, Cfy, TestCluster, wait_for};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Event hooks (docs/applications/workflows.md#event-hooks).
+//! Event hooks (docs/applications/automation.md#event-hooks).
 
 use std::time::Duration;
 

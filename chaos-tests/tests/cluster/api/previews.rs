@@ -1,5 +1,5 @@
 //! A preview names what its workflow does, and no change of an update is forgotten
-//! (docs/reference/executions.md#previews).
+//! (docs/applications/workflows.md#previews).
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The check `serfHealth`, which shows whether a member is alive (docs/operations/consul-api.md#restarts-and-failures).
+//! The check `serfHealth`, which shows whether a member is alive (docs/reference/consul.md#restarts-and-failures).
 
 use super::{Check, CheckStatus, ConsulState, SERF_HEALTH};
 

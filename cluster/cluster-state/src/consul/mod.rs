@@ -1,4 +1,4 @@
-//! The Consul state: keys, sessions and the service catalog (docs/reference/consul.md).
+//! The Consul state: keys, sessions and the service catalog (docs/reference/consul.md#conventions).
 //!
 //! The three are kept together because one command can affect all of them. A check that becomes critical invalidates
 //! sessions, an invalidated session releases its keys, and removing a node removes its services, checks and sessions.

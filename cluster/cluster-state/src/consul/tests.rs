@@ -1,4 +1,4 @@
-//! Property tests of the invariants, and tests of the individual cases in docs/reference/consul.md.
+//! Property tests of the invariants, and tests of the individual cases in docs/reference/consul.md#conventions.
 
 use std::collections::BTreeMap;
 

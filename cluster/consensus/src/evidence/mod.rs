@@ -1,4 +1,4 @@
-//! The evidence for irreversible steps (docs/operations/irreversible-steps.md). Only `contact` does I/O.
+//! The evidence for irreversible steps (docs/reference/status-api.md#irreversible-steps). Only `contact` does I/O.
 
 pub(crate) mod contact;
 pub(crate) mod copies;

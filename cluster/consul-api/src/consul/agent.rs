@@ -11,7 +11,7 @@ use super::request::ApiRequest;
 use super::response::ApiResponse;
 use super::{Api, DATACENTER};
 
-/// The Consul version that this API is compatible with (docs/operations/consul-api.md). Clients change their behaviour
+/// The Consul version that this API is compatible with (docs/reference/consul.md). Clients change their behaviour
 /// based on it.
 pub(super) const CONSUL_VERSION: &str = "1.8.7";
 /// The gossip port that is shown for every member.

@@ -1,4 +1,4 @@
-//! The parts of Consul's HTTP API that its clients use (docs/reference/consul.md).
+//! The parts of Consul's HTTP API that its clients use (docs/reference/consul.md#conventions).
 //!
 //! Every node serves every request. Writes are forwarded to the leader internally, and the leader confirms reads unless
 //! the client accepts stale data. Handlers only parse requests and format responses; the semantics of writes are

@@ -16,7 +16,7 @@ const DEFAULT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum interval between two runs of a check.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time for which a check must be critical before its service is deregistered
-/// (docs/operations/consul-api.md#checks).
+/// (docs/reference/consul.md#restarts-and-failures).
 const MIN_DEREGISTER_DELAY: Duration = Duration::from_secs(60);
 /// Kinds of checks that are rejected, because they would run programs on the manager's host or are not implemented.
 const UNSUPPORTED_CHECK_KINDS: [&str; 10] = [

@@ -1,4 +1,4 @@
-//! The route table: paths, methods, required access and body size limits (docs/reference/consul.md).
+//! The route table: paths, methods, required access and body size limits (docs/reference/consul.md#conventions).
 
 use http::Method;
 

@@ -1,4 +1,4 @@
-//! Metrics under the names that Consul dashboards use (docs/reference/prometheus.md#consul-metrics).
+//! Metrics under the names that Consul dashboards use (docs/reference/status-api.md#consul-metrics).
 
 use std::sync::atomic::Ordering;
 

@@ -1,4 +1,4 @@
-//! Tests of the API over HTTPS, against real nodes with a real Raft group (docs/reference/consul.md).
+//! Tests of the API over HTTPS, against real nodes with a real Raft group (docs/reference/consul.md#conventions).
 
 #![allow(clippy::unwrap_used, reason = "a panic is the intended way for a test to fail")]
 

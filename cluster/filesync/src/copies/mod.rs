@@ -1,4 +1,4 @@
-//! The check that files have intact copies (docs/operations/files.md#checking-and-repairing).
+//! The check that files have intact copies (docs/operations/storage.md#checking-and-repairing).
 //!
 //! It follows the manifest's files to their chunks, and a [`TreeCheck`] follows the deployments' roots to the packs
 //! among those files. Only content that matches its hash counts as a copy.

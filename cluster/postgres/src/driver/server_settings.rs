@@ -1,4 +1,4 @@
-//! The PostgreSQL settings that the driver manages (docs/development/postgres.md#settings).
+//! The PostgreSQL settings that the driver manages (docs/operations/database.md#fixed-and-supported-parameters).
 //!
 //! They are stored in one file. The driver rewrites it before each start, because base backups and `pg_rewind` copy the
 //! source's file.

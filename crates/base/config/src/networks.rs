@@ -1,4 +1,4 @@
-//! The networks through which agents reach a node (docs/applications/agent-networks.md).
+//! The networks through which agents reach a node (docs/applications/agents.md#agent-networks).
 
 use std::net::{IpAddr, UdpSocket};
 

@@ -17,8 +17,8 @@ pub struct NodeConfig {
     /// Absolute path of the node's data directory. The PostgreSQL and RabbitMQ accounts must be able to enter it,
     /// so it cannot be below `/root`.
     pub data_dir: PathBuf,
-    /// Keys or sections for which this node ignores the [cluster settings](../operations/settings.md), such as
-    /// `[tls, backup.s3]`.
+    /// Keys or sections for which this node ignores the
+    /// [cluster settings](../operations/maintenance.md#cluster-settings), such as `[tls, backup.s3]`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub local_overrides: Vec<String>,
     /// Listening ports.
@@ -506,8 +506,8 @@ pub struct AgentsSection {
     /// Requires blueprints to specify each host's SSH key. Otherwise the first key that a host presents is trusted,
     /// and no other after it.
     pub require_host_keys: bool,
-    /// This node's IP address or DNS name in each [network](../applications/agent-networks.md) of agents, such as
-    /// `{external: 203.0.113.1}`.
+    /// This node's IP address or DNS name in each [network](../applications/agents.md#agent-networks) of agents,
+    /// such as `{external: 203.0.113.1}`.
     #[cfg_attr(test, schemars(with = "BTreeMap<String, String>"))]
     pub networks: BTreeMap<String, Host>,
     /// Further IP addresses on which `ports.internal` and `ports.broker` listen, or `["::"]` for all. Those in

@@ -1,4 +1,4 @@
-//! The states of an execution and the transitions between them (docs/reference/executions.md#states-of-an-execution).
+//! The states of an execution and the transitions between them (docs/applications/workflows.md#states-of-an-execution).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -32,7 +32,7 @@ uuid_id!(
 );
 uuid_id!(
     /// The ID of a task in a stored graph. A retry is a new operation with its own ID
-    /// (docs/reference/executions.md#tasks).
+    /// (docs/applications/workflows.md#tasks).
     OperationId
 );
 uuid_id!(

@@ -1,4 +1,4 @@
-//! The states of a task in a stored graph (docs/reference/executions.md#tasks).
+//! The states of a task in a stored graph (docs/applications/workflows.md#tasks).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Selects the addresses of an agent's network (docs/applications/agent-networks.md).
+//! Selects the addresses of an agent's network (docs/applications/agents.md#agent-networks).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The tables of roles and permissions (docs/reference/rest-api.md#roles).
+//! The tables of roles and permissions (docs/reference/rest-api.md#authentication).
 
 /// A built-in role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

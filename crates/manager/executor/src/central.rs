@@ -1,4 +1,4 @@
-//! Runs central operations in this node's management worker (docs/applications/management-worker.md).
+//! Runs central operations in this node's management worker (docs/applications/workflows.md#the-management-worker).
 //!
 //! Each operation gets a remote task with a lease before it starts. A Tokio task of the executor supervises it,
 //! independently of the execution. The outcome goes directly to the execution if that is still waiting on this manager.

@@ -1,5 +1,5 @@
 //! Event hooks: Python functions that run when an execution is queued, starts or ends
-//! (docs/applications/workflows.md#event-hooks).
+//! (docs/applications/automation.md#event-hooks).
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Keeps built-in workflows from uninstalling protected instances (docs/applications/deletion-protection.md).
+//! Keeps built-in workflows from uninstalling protected instances
+//! (docs/applications/organizing.md#deletion-protection).
 
 use conclave_model::DeploymentId;
 use conclave_store::Protections;

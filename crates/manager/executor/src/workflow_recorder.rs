@@ -219,7 +219,7 @@ impl WorkflowRecorder {
     }
 }
 
-/// Returns whether a workflow may make this status transition (docs/reference/executions.md#states-of-an-execution).
+/// Returns whether a workflow may make this status transition (docs/applications/workflows.md#states-of-an-execution).
 fn is_valid_transition(from: ExecutionStatus, to: ExecutionStatus) -> bool {
     use ExecutionStatus::{Cancelled, Failed, Pending, Started, Terminated};
     match to {

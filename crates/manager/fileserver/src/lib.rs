@@ -1,4 +1,4 @@
-//! The file server behind `/resources`, on ports 53333 and 443 (docs/reference/files.md#the-file-server). It serves
+//! The file server behind `/resources`, on ports 53333 and 443 (docs/reference/rest-api.md#the-file-server). It serves
 //! resource files to authorized callers.
 //!
 //! A file is served at the version listed in the manifest, completely or by range. Content that this node lacks is

@@ -1,5 +1,5 @@
 //! Handles uploads and deletions of deployment files, for workers that have no access to the replicated directory
-//! (docs/reference/files.md#the-file-server).
+//! (docs/reference/rest-api.md#the-file-server).
 
 use std::collections::HashMap;
 use std::fs::File;

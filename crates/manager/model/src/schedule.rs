@@ -1,4 +1,4 @@
-//! Schedules of deployments (docs/applications/schedules.md).
+//! Schedules of deployments (docs/applications/automation.md#schedules).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -34,7 +34,7 @@ pub struct UpdateSite {
     pub settings: CreateSite,
 }
 
-/// A saved list of filter rules (docs/applications/labels-and-filters.md#filters).
+/// A saved list of filter rules (docs/applications/organizing.md#filters).
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Filter {
     pub id: FilterId,

@@ -1,4 +1,4 @@
-//! Secrets and their providers (docs/applications/secrets.md).
+//! Secrets and their providers (docs/security/secrets.md).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The webhooks of tenants, and their deliveries (docs/applications/webhooks.md).
+//! The webhooks of tenants, and their deliveries (docs/applications/automation.md#webhooks).
 
 use conclave_types::{Credential, SecretUrl, WebhookFormat};
 use schemars::JsonSchema;

@@ -1,5 +1,5 @@
 //! The `Idempotency-Key` header, which makes it safe to retry a request that starts work
-//! (docs/reference/requests.md#idempotency-keys).
+//! (docs/reference/rest-api.md#idempotency-keys).
 
 use axum::Extension;
 use axum::body::{Body, to_bytes};

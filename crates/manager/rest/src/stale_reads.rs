@@ -1,4 +1,4 @@
-//! Withholds responses that may come from a deposed primary (docs/reference/requests.md#reads).
+//! Withholds responses that may come from a deposed primary (docs/reference/rest-api.md#reads).
 
 use axum::response::{IntoResponse, Response};
 use conclave_services::{ClusterView, Error};

@@ -1,4 +1,4 @@
-//! Log bundles, which collect the logs of all nodes in one file (docs/operations/troubleshooting.md#log-bundles).
+//! Log bundles, which collect the logs of all nodes in one file (docs/operations/monitoring.md#log-bundles).
 
 use conclave_model::{ArchiveStatus, CreateLogBundle, ErrorCode, Execution, ExecutionId, LogBundle, LogBundleId, New};
 use conclave_store::TenantScope;

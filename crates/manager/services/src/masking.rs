@@ -1,4 +1,4 @@
-//! Masks the secrets in the objects that operations write to (docs/applications/secrets.md#masking).
+//! Masks the secrets in the objects that operations write to (docs/security/secrets.md#masking).
 
 use std::collections::HashMap;
 

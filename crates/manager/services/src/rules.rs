@@ -1,4 +1,4 @@
-//! Parses filter rules and search constraints (docs/applications/labels-and-filters.md#filters).
+//! Parses filter rules and search constraints (docs/applications/organizing.md#filters).
 
 use conclave_model::stored;
 use conclave_model::{ErrorCode, Filter, Search, Strictness};

@@ -1,4 +1,4 @@
-//! Parses schedule definitions from requests and blueprints (docs/applications/schedules.md).
+//! Parses schedule definitions from requests and blueprints (docs/applications/automation.md#schedules).
 
 use conclave_model::stored::DeclaredSettings;
 use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, ExecutionArguments, PutSchedule, ScheduleId, Strictness, non_empty};

@@ -1,4 +1,4 @@
-//! Schedules of deployments (docs/applications/schedules.md).
+//! Schedules of deployments (docs/applications/automation.md#schedules).
 
 use conclave_auth::Permission;
 use conclave_model::{New, OfDeployment, PutSchedule, Schedule, ScheduleId};

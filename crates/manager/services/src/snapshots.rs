@@ -1,4 +1,4 @@
-//! Snapshots of the manager (docs/operations/snapshots.md).
+//! Snapshots of the manager (docs/operations/backup.md#snapshots).
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! The webhooks of tenants (docs/applications/webhooks.md). `conclave-monitoring` works through their queues.
+//! The webhooks of tenants (docs/applications/automation.md#webhooks). `conclave-monitoring` works through their
+//! queues.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

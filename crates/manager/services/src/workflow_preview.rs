@@ -1,4 +1,4 @@
-//! Previews what a workflow would create, change and delete (docs/reference/executions.md#previews).
+//! Previews what a workflow would create, change and delete (docs/applications/workflows.md#previews).
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Creates and restores snapshots, which are archives of all user data on the manager (docs/operations/snapshots.md).
+//! Creates and restores snapshots, which are archives of all user data on the manager
+//! (docs/operations/backup.md#snapshots).
 //!
 //! A snapshot contains the database at one point in time and the files that it refers to at that time. Users can keep
 //! working while it is created. A restore is atomic: the database is replaced in one transaction, and requests are

@@ -1,4 +1,4 @@
-//! Idempotency keys and their responses (docs/reference/requests.md#idempotency-keys).
+//! Idempotency keys and their responses (docs/reference/rest-api.md#idempotency-keys).
 //!
 //! A key is claimed and completed inside the request's transaction, so it exists exactly if the request has committed.
 

@@ -1,5 +1,5 @@
-//! Deletion protection (docs/applications/deletion-protection.md). This module alone decides what the protection
-//! forbids.
+//! Deletion protection (docs/applications/organizing.md#deletion-protection). This module alone decides what the
+//! protection forbids.
 
 use crate::access::id_if_visible;
 use crate::connection::Transaction;

@@ -1,4 +1,5 @@
-//! Deletes old history in small batches (docs/operations/retention.md). Several managers may do so concurrently.
+//! Deletes old history in small batches (docs/operations/storage.md#retention). Several managers may do so
+//! concurrently.
 
 use jiff::Timestamp;
 use uuid::Uuid;

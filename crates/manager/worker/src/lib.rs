@@ -1,5 +1,5 @@
 //! Runs operations outside the manager, and delivers their output and results to any manager
-//! (docs/applications/management-worker.md).
+//! (docs/applications/workflows.md#the-management-worker).
 //!
 //! Host agents and the management worker share the task routes ([`TaskRequests`]) and the services that operations
 //! use ([`TaskServices`]). The rest of this crate is the management worker: [`process`] is the worker itself, and

@@ -3,7 +3,7 @@
 //! This crate does no I/O. A [`Program`] names the phases of a workflow and plans a [`Graph`] for each phase from a
 //! deployment's [`Topology`]. The [`Engine`] returns what to do next, and the caller reports the results to it. The
 //! caller also supplies the time in milliseconds and the IDs, stores the state and runs the operations. The rules are
-//! described in docs/reference/executions.md.
+//! described in docs/applications/workflows.md.
 //!
 //! Invariants:
 //! - A task is dispatched only after each of its dependencies has succeeded or had its failure ignored.

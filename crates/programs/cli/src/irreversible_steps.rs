@@ -1,5 +1,5 @@
-//! Checks that docs/operations/irreversible-steps.md covers every command, every kind of step, and every source file
-//! that can change the members or delete a directory.
+//! Checks that docs/reference/status-api.md#irreversible-steps covers every command, every kind of step, and every
+//! source file that can change the members or delete a directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -203,8 +203,10 @@ fn every_irreversible_step_is_listed_recorded_and_documented() {
     let mut problems = mismatches(&commands, COMMANDS, EXEMPT_COMMANDS);
     problems.extend(mismatches(&places, PLACES, EXEMPT_PLACES));
 
-    let manual = std::fs::read_to_string(root.join("docs/operations/irreversible-steps.md")).unwrap();
-    let rows = manual
+    let manual = std::fs::read_to_string(root.join("docs/reference/status-api.md")).unwrap();
+    let (_, rest) = manual.split_once("\n## Irreversible steps\n").unwrap();
+    let (section, _) = rest.split_once("\n## ").unwrap();
+    let rows = section
         .lines()
         .filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
     let rows: BTreeMap<&str, &str> = rows.collect();
@@ -228,7 +230,7 @@ fn every_irreversible_step_is_listed_recorded_and_documented() {
 }
 
 /// Each step that relies on stored content, a file that may take it, and that file's use of the check for intact
-/// copies (docs/operations/files.md#checking-and-repairing).
+/// copies (docs/operations/storage.md#checking-and-repairing).
 const CHECKED_STEPS: &[(&str, &str, &str)] = &[
     (
         "StepKind::NodeRemoved",

@@ -1,4 +1,4 @@
-//! Failover drills on a running cluster. See docs/operations/drills.md.
+//! Failover drills on a running cluster. See docs/operations/failover.md#drills.
 //!
 //! A [`Runner`] on any node drives the drill over HTTPS, and measures it as a client. Each manager is a [`DrillTarget`]
 //! that injects faults into its own node, so no SSH access is needed. A fault lasts only while the runner renews

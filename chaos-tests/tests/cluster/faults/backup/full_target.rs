@@ -1,4 +1,4 @@
-//! Each remedy of docs/operations/backup-targets.md#a-full-target works while the target has no free block.
+//! Each remedy of docs/operations/backup.md#a-full-target works while the target has no free block.
 
 use std::io::Write;
 

@@ -1,4 +1,5 @@
-//! Generates the table of docs/reference/prometheus.md from the nodes' `/metrics`. `CONCLAVE_WRITE=1` updates the page.
+//! Generates the table of docs/reference/status-api.md#prometheus-metrics from the nodes' `/metrics`.
+//! `CONCLAVE_WRITE=1` updates the page.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,7 +56,7 @@ async fn metrics_reference_is_up_to_date() {
     let has_passed = || async { run_drill.borrow_mut().output().unwrap().status.success().then_some(()) };
     wait_for("a drill", Duration::from_secs(120), has_passed).await;
     let table = wait_for("the metrics of all nodes", Duration::from_secs(120), || table(&test)).await;
-    let path = package_dir().join("../docs/reference/prometheus.md");
+    let path = package_dir().join("../docs/reference/status-api.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let (introduction, stored) = page.split_once(HEADER).unwrap();
     if std::env::var_os("CONCLAVE_WRITE").is_some() {

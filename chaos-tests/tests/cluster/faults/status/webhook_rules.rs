@@ -1,4 +1,4 @@
-//! The delivery rules that all webhooks share (docs/applications/webhooks.md#delivery).
+//! The delivery rules that all webhooks share (docs/applications/automation.md#delivery).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

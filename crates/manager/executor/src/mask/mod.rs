@@ -1,5 +1,5 @@
 //! Masks the secrets that have reached a deployment in whatever its operations produce
-//! (docs/applications/secrets.md#masking).
+//! (docs/security/secrets.md#masking).
 //!
 //! A value is recorded before an operation receives it, so a mask that is loaded after the output exists is complete.
 

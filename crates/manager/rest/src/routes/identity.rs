@@ -1,4 +1,4 @@
-//! Routes for users, user groups, tenants, tokens and permissions (docs/reference/rest-api.md#roles).
+//! Routes for users, user groups, tenants, tokens and permissions (docs/reference/rest-api.md#authentication).
 
 use conclave_model::{ErrorCode, GetData, List, Permission, Tenant, Token, User, UserGroup};
 use conclave_services::{Result, Session};

@@ -1,4 +1,4 @@
-//! Routes for secrets and their providers (docs/applications/secrets.md).
+//! Routes for secrets and their providers (docs/security/secrets.md).
 
 use axum::http::StatusCode;
 use conclave_model::{CreateProvider, ErrorCode, ExportSecrets, ExportedSecret, Secret, SecretsProvider};

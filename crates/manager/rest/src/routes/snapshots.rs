@@ -1,4 +1,4 @@
-//! Routes for snapshots (docs/operations/snapshots.md) and log bundles.
+//! Routes for snapshots (docs/operations/backup.md#snapshots) and log bundles.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Routes for the webhooks of a tenant (docs/applications/webhooks.md).
+//! Routes for the webhooks of a tenant (docs/applications/automation.md#webhooks).
 
 use conclave_model::Webhook;
 use conclave_services::Session;

@@ -1,4 +1,4 @@
-//! The space budget of a node (docs/operations/disk-space.md).
+//! The space budget of a node (docs/operations/storage.md#disk-space).
 //!
 //! When space is short, the node releases unused contents, then idle local copies, and then previous versions, until
 //! enough is free. It never releases quarantined or kept data.

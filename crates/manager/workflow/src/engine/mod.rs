@@ -1,4 +1,4 @@
-//! The state machine that advances a task graph (docs/reference/executions.md#tasks).
+//! The state machine that advances a task graph (docs/applications/workflows.md#tasks).
 //!
 //! [`Engine::advance`] returns a step with the state changes and the operations to start. The caller records the step
 //! in one transaction, and only then runs the operations. It reports their results with [`Engine::succeeded`] and

@@ -1,4 +1,4 @@
-//! Lets the caller keep a graph from removing instances (docs/applications/deletion-protection.md).
+//! Lets the caller keep a graph from removing instances (docs/applications/organizing.md#deletion-protection).
 
 use std::collections::BTreeSet;
 

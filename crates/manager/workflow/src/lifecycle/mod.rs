@@ -1,5 +1,5 @@
 //! Builds the lifecycle tasks of node instances and the dependencies between instances
-//! (docs/reference/executions.md#the-lifecycle).
+//! (docs/applications/workflows.md#the-lifecycle).
 
 mod agent;
 mod heal;

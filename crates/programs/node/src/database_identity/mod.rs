@@ -1,4 +1,5 @@
-//! Proves that the database is this cluster's, and current (docs/operations/database-identity.md).
+//! Proves that the database is this cluster's, and current
+//! (docs/operations/recovery.md#the-database-was-restored-or-replaced).
 //!
 //! `verdict`, `server` and `file_plan` decide without I/O. `guard` applies the verdict to every connection,
 //! `verification` establishes the verdict and carries out an operator's acceptance, and `renewal` advances the token.

@@ -1,4 +1,4 @@
-//! Deletes history that is older than the configured periods (docs/operations/retention.md).
+//! Deletes history that is older than the configured periods (docs/operations/storage.md#retention).
 
 mod files;
 

@@ -1,4 +1,5 @@
-//! The cluster settings (docs/operations/settings.md): their stored form, and their way into the running components.
+//! The cluster settings (docs/operations/maintenance.md#cluster-settings): their stored form, and their way into the
+//! running components.
 
 mod agreement;
 mod hooks;
