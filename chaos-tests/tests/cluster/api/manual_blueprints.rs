@@ -27,11 +27,11 @@ node_templates:
   db: {type: cloudify.nodes.Database}
 ";
 
-fn docs_dir() -> PathBuf {
+pub(super) fn docs_dir() -> PathBuf {
     package_dir().join("../docs")
 }
 
-fn files_below(dir: &Path) -> Vec<PathBuf> {
+pub(super) fn files_below(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -44,8 +44,13 @@ fn files_below(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Returns the code blocks that are marked as YAML or name a DSL version, each with its line number.
-fn yaml_blocks(page: &str) -> Vec<(usize, String)> {
+pub(super) struct CodeBlock {
+    pub(super) line: usize,
+    pub(super) language: String,
+    pub(super) text: String,
+}
+
+pub(super) fn code_blocks(page: &str) -> Vec<CodeBlock> {
     let mut blocks = Vec::new();
     let mut lines = page.lines().enumerate();
     while let Some((index, line)) = lines.next() {
@@ -57,8 +62,22 @@ fn yaml_blocks(page: &str) -> Vec<(usize, String)> {
             text.push_str(line);
             text.push('\n');
         }
-        if ["yaml", "yml"].contains(&language) || text.contains("tosca_definitions_version:") {
-            blocks.push((index + 1, text));
+        blocks.push(CodeBlock {
+            line: index + 1,
+            language: language.to_owned(),
+            text,
+        });
+    }
+    blocks
+}
+
+/// Returns the code blocks that are marked as YAML or name a DSL version, each with its line number.
+fn yaml_blocks(page: &str) -> Vec<(usize, String)> {
+    let mut blocks = Vec::new();
+    for block in code_blocks(page) {
+        let is_marked = ["yaml", "yml"].contains(&block.language.as_str());
+        if is_marked || block.text.contains("tosca_definitions_version:") {
+            blocks.push((block.line, block.text));
         }
     }
     blocks

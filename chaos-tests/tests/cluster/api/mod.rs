@@ -23,6 +23,7 @@ mod idempotency_keys;
 mod included_fields;
 mod isolation;
 mod manual_blueprints;
+mod manual_tasks;
 mod memory_limits;
 mod official_plugins;
 mod operations;
