@@ -316,6 +316,17 @@ find_newer() {
     [ ! -d "$dir/$3" ] || printf '%s' "$dir/$3"
 }
 
+# Compiling mdBook takes about a minute. The book needs its search, but not its web server.
+need_mdbook() {
+    local version=0.5.2
+    export PATH="$cache/tools/bin:$PATH"
+    [ "$(mdbook --version 2>/dev/null)" != "mdbook v$version" ] || return 0
+    need_cargo
+    say "installing mdbook $version"
+    cargo install --quiet --locked --debug --no-default-features --features search \
+        --root "$cache/tools" --target-dir "$cache/target-tools" "mdbook@$version"
+}
+
 need_cargo_deny() {
     export PATH="$cache/tools/bin:$PATH"
     command -v cargo-deny >/dev/null 2>&1 || cargo install --quiet --locked --debug --root "$cache/tools" --target-dir "$cache/target-tools" cargo-deny

@@ -123,6 +123,9 @@ fn unpack_package(dir: &Path) -> PathBuf {
     let accounts = std::fs::read_to_string(root.join("etc/passwd")).unwrap();
     assert_eq!(accounts.matches("conclave-operations:").count(), 1, "{accounts}");
     assert!(dir.join("packages/Containerfile").exists());
+    for file in ["index.html", "searchindex.js", "operations/runbook.html"] {
+        assert!(root.join("usr/share/doc/conclave/manual").join(file).exists(), "{file}");
+    }
     root
 }
 
