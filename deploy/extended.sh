@@ -11,6 +11,13 @@ check_suite_names() {
     done
 }
 
+# Prints a JSON array for CI, which runs each suite in its own job. The suite `upgrades` includes `rollback`.
+list_suites() {
+    local names
+    names=$(printf '"%s"\n' "${suites[@]}" | grep -vxF '"rollback"' | paste -sd ,)
+    echo "[$names]"
+}
+
 # Runs the named suites, or all of them. A failure does not stop the remaining suites.
 run_suites() {
     local name started status results=() failed=0
