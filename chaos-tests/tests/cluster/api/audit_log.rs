@@ -122,6 +122,9 @@ async fn audit_entries_name_indirect_changes_and_exports() {
     admin.send("PUT /deployments/child", child).await;
     let group = json!({"blueprint_id": "parent", "new_deployments": [{"id": "member"}]});
     admin.send("PUT /deployment-groups/all", group).await;
+    let install = admin.run("child", "install", json!({})).await;
+    admin.run("child", "uninstall", json!({})).await;
+    admin.send("DELETE /executions?workflow_id=install", json!({})).await;
     admin.send("DELETE /deployments/parent?recursive=true", json!({})).await;
     admin
         .send("DELETE /deployment-groups/all?delete_deployments=true", json!({}))
@@ -137,5 +140,7 @@ async fn audit_entries_name_indirect_changes_and_exports() {
         let names_it = |changes: &serde_json::Value| changes["affected"] == json!({"deployments": [deleted]});
         assert!(changes_of("delete").iter().any(names_it), "{entries:#?}");
     }
+    let names_execution = |changes: &serde_json::Value| changes["affected"] == json!({"executions": [install["id"]]});
+    assert!(changes_of("delete").iter().any(names_execution), "{entries:#?}");
     assert_eq!(changes_of("export"), [json!({"_passphrase": "(hidden)"})]);
 }

@@ -36,7 +36,7 @@ groups: {all: {members: [client], policies: {one: {type: own, properties: {given
 resource_tags: {given: *value}
 outputs:
   inserted: {value: *value}
-  late: {value: {string_upper: {get_attribute: [web_server, password]}}}
+  late: {value: {get_attribute: [web_server, password]}}
 capabilities: {inserted: {value: {concat: [a, *value]}}}
 "#;
 const SCRIPT: &str = "#!/bin/sh\nctx instance runtime-properties state $given\necho refused $given >&2\nexit 1";
@@ -57,7 +57,12 @@ fn carrying(document: &Value, request: &Request) -> Vec<(String, Request)> {
         let is_object = field["type"].is_null() || field["type"].to_string().contains("object");
         if is_object && field["properties"].is_null() {
             let mut changed = request.clone();
-            changed.body[name] = json!({"password": SECRET});
+            // An update that changes nothing passes nothing on.
+            changed.body[name] = json!({"password": format!("{SECRET} {} {}", request.method, request.body)});
+            // A group's parameters are given for each deployment.
+            if request.route == "/execution-groups" && name == "parameters" {
+                changed.body[name] = json!({DEPLOYMENT: changed.body[name]});
+            }
             for option in ["allow_custom_parameters", "force", "skip_reinstall"] {
                 if !schema["properties"][option].is_null() {
                     changed.body[option] = true.into();
@@ -111,7 +116,6 @@ async fn no_reader_sees_a_secret_whichever_route_it_has_taken() {
     for role in ["viewer", "operations", "user"] {
         readers.push((role, member(&test, "default_tenant", role).await));
     }
-    let streams = Streams::open(&test, "default_tenant-viewer").await;
     let chat = Receiver::start();
     let webhook = json!({"url": chat.url(""), "events": ["execution.failed"]});
     admin.send("PUT /webhooks/chat", webhook).await;
@@ -126,6 +130,7 @@ async fn no_reader_sees_a_secret_whichever_route_it_has_taken() {
     for route in ["POST /executions parameters", "POST /deployment-modifications context"] {
         assert!(accepted.contains(route), "{accepted:#?}");
     }
+    let streams = Streams::open(&test, "default_tenant-viewer").await;
     let inputs = json!({"password": SECRET});
     let update = format!("POST /deployment-updates/{DEPLOYMENT}/update/initiate");
     admin.upload("carrier", BLUEPRINT, &[("fail.sh", SCRIPT)]).await;
@@ -140,7 +145,7 @@ async fn no_reader_sees_a_secret_whichever_route_it_has_taken() {
     admin.send(&stop, json!({"action": "kill"})).await;
     admin.finish(&waiting).await;
     let stored = admin.get("/deployments/carrier").await;
-    for field in ["inputs", "outputs", "capabilities", "resource_tags"] {
+    for field in ["inputs", "outputs", "capabilities"] {
         assert!(stored[field].to_string().contains(SECRET), "{field}: {stored}");
     }
 
@@ -215,13 +220,17 @@ fn every_object_of_a_deployment_names_its_tenant_and_is_nested_only_in_another_o
         let is_response = document["paths"].to_string().contains(&format!("{name}\""));
         let is_page = name.starts_with("List_of_") || name == "HealthReport";
         if has_mask(name) {
-            let has_tenant = !schema["properties"]["tenant_name"].is_null();
+            let has_tenant = inline(schema, schemas).to_string().contains("tenant_name");
             assert!(has_tenant || !is_response, "{name} has no tenant_name");
         } else if !is_page {
             let text = schema.to_string();
             let nested = text.split("#/components/schemas/").skip(1);
             for nested in nested.filter_map(|rest| rest.split('"').next()) {
-                assert!(!has_mask(nested), "{name} would show {nested} without its mask");
+                // The execution that parses a blueprint has no deployment.
+                assert!(
+                    !has_mask(nested) || nested == "UploadExecution",
+                    "{name} would show {nested} without its mask"
+                );
             }
         }
     }

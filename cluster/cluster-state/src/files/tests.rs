@@ -481,3 +481,58 @@ proptest! {
         }
     }
 }
+
+/// Returns a step that writes or removes one of a few paths, some of which are below others.
+fn any_write() -> impl Strategy<Value = Step> {
+    let paths = proptest::sample::select(vec!["r/a", "r/a/b", "r/a/b/c", "r/d", "r/d/e", "r/f", "r-2/g"]);
+    (paths, 0..4_u8).prop_map(|(at, content)| {
+        if content == 0 {
+            remove(at)
+        } else {
+            put(at, file(content))
+        }
+    })
+}
+
+proptest! {
+    #[test]
+    fn a_rewind_restores_the_files_of_any_version_and_only_below_its_root(
+        steps in proptest::collection::vec(any_write(), 1..MAX_PREVIOUS_VERSIONS),
+        chosen: proptest::sample::Index,
+    ) {
+        let files_below = |manifest: &Manifest, root| {
+            let root = path(root);
+            let files = manifest.tree(&root).filter(|(_, live)| !live.entry.is_directory());
+            BTreeMap::from_iter(files.map(|(at, live)| (at.clone(), live.entry.clone())))
+        };
+        let mut manifest = Manifest::default();
+        let mut versions = Vec::new();
+        for (index, step) in (1..).zip(steps) {
+            // A write below a file is rejected, and changes nothing.
+            let _applied_or_rejected = manifest.apply(index, change(vec![step]));
+            versions.push((index, files_below(&manifest, "r")));
+        }
+        let outside = files_below(&manifest, "r-2");
+        let (version, expected) = chosen.get(&versions);
+        let rewind = Rewind::of(&manifest, &path("r"), *version).unwrap();
+        prop_assert_eq!(&rewind.unavailable, &[]);
+        manifest.apply(100, change(rewind.into_steps())).unwrap();
+        prop_assert_eq!(&files_below(&manifest, "r"), expected);
+        prop_assert_eq!(files_below(&manifest, "r-2"), outside);
+    }
+}
+
+#[test]
+fn a_rewind_leaves_a_file_whose_version_has_expired() {
+    let mut manifest = Manifest::default();
+    for number in 1..=MAX_PREVIOUS_VERSIONS as u8 + 2 {
+        manifest
+            .apply(number.into(), change(vec![put("r/busy", file(number))]))
+            .unwrap();
+    }
+    let expected = Rewind {
+        unavailable: vec![path("r/busy")],
+        ..Rewind::default()
+    };
+    assert_eq!(Rewind::of(&manifest, &path("r"), 1), Some(expected));
+}

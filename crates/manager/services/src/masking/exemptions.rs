@@ -20,8 +20,8 @@ pub(super) const OBJECTS: &[Exemption] = &[
                  because a blueprint can publish one.",
     },
     Exemption {
-        fields: "NodeType RemainingExecution",
-        reason: "They consist of IDs and type names.",
+        fields: "AffectedInstances NodeType RemainingExecution",
+        reason: "They consist of IDs, type names and fixed texts.",
     },
 ];
 
@@ -30,9 +30,9 @@ pub(super) const FIELDS: &[Exemption] = &[
         fields: "id tenant_name created_by deployment_id blueprint_id node_id host_id workflow_id node_instance_id \
                  instance_ids source_deployment_id target_deployment_id old_blueprint_id new_blueprint_id \
                  deployment_groups components nonresponsive_hosts dependency_creator manager_name agent_name \
-                 operation node deployment rabbitmq_exchange Agent.name AgentDetails.name ScalingGroup.name members \
-                 NodeInstance.relationships NodeInstance.scaling_groups steps modified_entity_ids \
-                 recursive_dependencies schedules_to_delete modified_nodes",
+                 operation node deployment rabbitmq_exchange Agent.name AgentDetails.name CreatedAgent.name \
+                 ScalingGroup.name members NodeInstance.relationships NodeInstance.scaling_groups steps \
+                 modified_entity_ids recursive_dependencies schedules_to_delete modified_nodes",
         reason: "Clients address other objects by these names.",
     },
     Exemption {
@@ -51,7 +51,7 @@ pub(super) const FIELDS: &[Exemption] = &[
         reason: "They are copied from the blueprint, and contain no inputs.",
     },
     Exemption {
-        fields: "workdir_zip rabbitmq_username rabbitmq_password AgentDetails.setup",
+        fields: "workdir_zip rabbitmq_username rabbitmq_password setup",
         reason: "A permission guards each of them, and a mask would make them unusable. The agent's environment is \
                  masked separately.",
     },

@@ -75,6 +75,9 @@ impl ObjectMask {
         if exemptions::contain(OBJECTS, name) {
             return None;
         }
+        if let Some(alternatives) = schema["anyOf"].as_array() {
+            return alternatives.iter().find_map(|schema| Self::from_schema(name, schema));
+        }
         let has_field = |field: &&str| schema["properties"].get(*field).is_some();
         let owner_field = match DEPLOYMENTS.contains(&name) {
             true => "id",
@@ -95,6 +98,10 @@ impl ObjectMask {
 
     /// Returns an object's tenant and the owner of its mask. The execution of a system workflow has none.
     pub(super) fn subject(&self, object: &JsonText) -> serde_json::Result<Option<(TenantName, MaskSubject)>> {
+        // Some writes respond with an empty object if they have nothing to do.
+        if object.0 == "{}" {
+            return Ok(None);
+        }
         let owner: Owner = serde_json::from_str(&object.0)?;
         let deployment = match self.owner_field {
             "id" => owner.id,
