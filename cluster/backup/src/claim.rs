@@ -43,9 +43,6 @@ fn encode(claim: &Claim) -> Result<Bytes, BackupError> {
 impl BackupRepository {
     /// Returns the owner of a database's backups, or `None` before the first backup or segment is written. If there is
     /// no claim, as with backups from older versions, the owner is the cluster named in the newest manifest.
-    ///
-    /// # Errors
-    /// Fails if the repository cannot be read.
     pub async fn owner(&self, system_id: &str) -> Result<Option<String>, BackupError> {
         if let Some(claim) = self.read_claim(system_id).await? {
             return Ok(Some(claim.owner));

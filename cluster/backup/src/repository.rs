@@ -295,9 +295,6 @@ impl BackupRepository {
     }
 
     /// Returns what the manifests and the names of the other objects show. The inventory has no histories.
-    ///
-    /// # Errors
-    /// Fails if the repository cannot be read.
     pub async fn listing(&self, system_id: &str) -> Result<RepositoryContents, BackupError> {
         let mut contents = self.base_backups(system_id).await?;
         contents.inventory.ranges = self.timeline_ranges(system_id).await?;
@@ -323,9 +320,6 @@ impl BackupRepository {
     }
 
     /// Returns whether the highest timeline in the repository descends from a backup.
-    ///
-    /// # Errors
-    /// Fails if the repository cannot be read.
     pub async fn leads_to_latest_point(&self, backup: &Manifest) -> Result<bool, BackupError> {
         let inventory = self.listing_with_histories(&backup.system_id).await?.inventory;
         Ok(inventory
@@ -350,9 +344,6 @@ impl BackupRepository {
     }
 
     /// Returns the base backups of a database, without listing its WAL.
-    ///
-    /// # Errors
-    /// Fails if the repository cannot be read.
     pub async fn base_backups(&self, system_id: &str) -> Result<RepositoryContents, BackupError> {
         let mut contents = RepositoryContents::default();
         let base = format!("{system_id}/base");

@@ -20,9 +20,6 @@ pub struct ScratchDirectory {
 
 impl ScratchDirectory {
     /// Creates or empties the directory and locks it. Waits while another process holds the lock.
-    ///
-    /// # Errors
-    /// Fails on a file system error.
     pub async fn lock(path: &Path, account: &Account) -> Result<Self, BackupError> {
         let lock = loop {
             match try_lock(path).map_err(BackupError::file("lock", path))? {
@@ -52,9 +49,6 @@ impl ScratchDirectory {
     }
 
     /// Removes the directory.
-    ///
-    /// # Errors
-    /// Fails on a file system error.
     pub fn remove(self) -> Result<(), BackupError> {
         std::fs::remove_dir_all(&self.path).map_err(BackupError::file("remove", &self.path))
     }

@@ -62,9 +62,6 @@ fn newer_writes(inventory: &Inventory, origin: Option<&RestoreOrigin>) -> Option
 
 impl BackupRepository {
     /// Compares the repository with the point from which the claimant was restored.
-    ///
-    /// # Errors
-    /// Fails if the repository cannot be read.
     pub async fn newer_writes(&self, claimant: Claimant<'_>) -> Result<Option<NewerWrites>, BackupError> {
         let contents = self.contents(claimant.system_id).await?;
         Ok(newer_writes(&contents.inventory, claimant.origin_in(self)))

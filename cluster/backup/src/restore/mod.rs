@@ -127,9 +127,6 @@ pub fn check_space(directory: &Path, needed: u64, purpose: &'static str) -> Resu
 }
 
 /// Removes the leftovers of an earlier restore.
-///
-/// # Errors
-/// Fails on a file system error.
 pub fn clear(work: &Path) -> Result<(), BackupError> {
     match std::fs::remove_dir_all(work) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(BackupError::file("remove", work)(error)),

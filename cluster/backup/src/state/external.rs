@@ -61,9 +61,6 @@ fn end_time(records: &[RecordName]) -> Option<Timestamp> {
 }
 
 /// Returns the latest point of the archive, if it has one.
-///
-/// # Errors
-/// Fails if the repository cannot be read.
 pub async fn archive_end(repository: &BackupRepository, system_id: &str) -> Result<Option<ArchiveEnd>, BackupError> {
     let mut records = repository.records(system_id).await?;
     let Some(last) = records.iter().rfind(|name| !name.is_full).copied() else {

@@ -115,9 +115,6 @@ pub(super) async fn prune(
 }
 
 /// Returns whether the repository holds the keys of a database's cluster.
-///
-/// # Errors
-/// Fails if the repository cannot be read.
 pub async fn has_keys(repository: &BackupRepository, system_id: &str) -> Result<bool, BackupError> {
     Ok(!objects(repository, system_id).await?.is_empty())
 }

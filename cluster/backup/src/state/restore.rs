@@ -71,9 +71,6 @@ pub async fn state_at(
 }
 
 /// Returns the timeline and position up to which files are archived, if any are.
-///
-/// # Errors
-/// Fails if the repository cannot be read.
 pub async fn archived_until(repository: &BackupRepository, system_id: &str) -> Result<Option<(u32, Lsn)>, BackupError> {
     let records = repository.records(system_id).await?;
     Ok(records

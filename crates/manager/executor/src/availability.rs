@@ -8,9 +8,6 @@ use serde_json::Value;
 use crate::parameters::BUILTIN;
 
 /// Returns the rule that currently prevents a workflow from starting on a deployment, if any.
-///
-/// # Errors
-/// Fails if the database cannot be read.
 pub async fn violated_availability_rule(
     store: &Store,
     tenant: &TenantName,

@@ -116,9 +116,6 @@ pub struct Directories {
 
 impl Directories {
     /// Creates the areas. Operations may enter them but not list them.
-    ///
-    /// # Errors
-    /// Fails on a file system error.
     pub fn prepare(root: PathBuf, accounts: Arc<TenantAccounts>) -> io::Result<Self> {
         create_dir_with_mode(&root, 0o711)?;
         create_dir_with_mode(&root.join("resources"), 0o711)?;
@@ -165,9 +162,6 @@ impl Directories {
 
     /// Creates the directories of a deployment. If they belong to a deployment with the same name but a different
     /// `number`, they are replaced by empty ones.
-    ///
-    /// # Errors
-    /// Fails on a file system error.
     pub fn create_deployment(&self, name: &DirectoryName, number: Option<i64>) -> io::Result<()> {
         let _lock = self.lock();
         let before = self.number(name)?;
@@ -184,18 +178,12 @@ impl Directories {
     }
 
     /// Creates the directory for the copy of a blueprint.
-    ///
-    /// # Errors
-    /// Fails on a file system error.
     pub fn create_blueprint(&self, name: &DirectoryName) -> io::Result<()> {
         let _lock = self.lock();
         self.create(Area::Blueprints, name)
     }
 
     /// Removes the directories of a deployment, unless its number has changed. Returns whether it removed them.
-    ///
-    /// # Errors
-    /// Fails on a file system error.
     pub fn remove_deployment(&self, name: &DirectoryName, number: Option<i64>) -> io::Result<bool> {
         let _lock = self.lock();
         if self.number(name)? != number {
@@ -208,35 +196,23 @@ impl Directories {
     }
 
     /// Removes the copy of a blueprint.
-    ///
-    /// # Errors
-    /// Fails on a file system error.
     pub fn remove_blueprint(&self, name: &DirectoryName) -> io::Result<()> {
         let _lock = self.lock();
         self.discard(Area::Blueprints, name)
     }
 
     /// Returns the number of the deployment that the directories belong to, if one was recorded.
-    ///
-    /// # Errors
-    /// Fails on a file system error.
     pub fn number(&self, name: &DirectoryName) -> io::Result<Option<i64>> {
         let text = ignore_not_found(std::fs::read_to_string(self.number_file(name)))?;
         Ok(text.and_then(|text| text.parse().ok()))
     }
 
     /// Lists the directories of an area.
-    ///
-    /// # Errors
-    /// Fails on a file system error.
     pub fn list(&self, area: Area) -> io::Result<Vec<DirectoryName>> {
         Self::list_in(&self.root, area)
     }
 
     /// Lists the directories of an area below `root`, without preparing the layout.
-    ///
-    /// # Errors
-    /// Fails on a file system error.
     pub fn list_in(root: &Path, area: Area) -> io::Result<Vec<DirectoryName>> {
         let area = root.join(area.path());
         let mut names = Vec::new();

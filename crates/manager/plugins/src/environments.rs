@@ -162,9 +162,6 @@ impl PluginEnvironments {
     }
 
     /// Removes the environment of an uploaded plugin, if there is one.
-    ///
-    /// # Errors
-    /// Fails on a file system error.
     pub fn uninstall(&self, plugin: &Wagon) -> Result<(), OperationError> {
         self.unlink(&EnvironmentKey::of_upload(plugin))
     }

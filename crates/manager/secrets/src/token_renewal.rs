@@ -22,9 +22,6 @@ pub struct RenewalSchedule(HashMap<Option<Vec<u8>>, Instant>);
 
 impl Secrets {
     /// Renews the tokens that are due. A provider that fails is logged and retried by a later call.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn renew_tokens(&self, schedule: &mut RenewalSchedule) -> Result<(), SecretError> {
         let mut attempts = Vec::new();
         for row in self.store.providers_of_type("vault").await? {

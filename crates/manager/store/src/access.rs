@@ -242,9 +242,6 @@ impl Store {
 
     /// Returns, for each object ID, whether the object is visible in `scope`. If `tenant` or `id` is set, only matching
     /// objects are included.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn visibility_by_id(
         &self,
         resource: Resource,

@@ -104,9 +104,6 @@ fn agent_from_row(row: &Row) -> AgentRow {
 
 impl Store {
     /// Returns the agent of the given host, or else the agent with the given name. Deleted agents are ignored.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn agent_get(&self, tenant: &TenantName, host_or_name: &str) -> Result<Option<AgentRow>, StoreError> {
         let sql = format!(
             "{SELECT} AND tenant_name = $1 AND (node_instance_id = $2 OR name = $2)
@@ -117,9 +114,6 @@ impl Store {
     }
 
     /// Returns the agent with this queue.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn agent_find(&self, queue: &str) -> Result<Option<AgentRow>, StoreError> {
         let row = self
             .client()
@@ -214,9 +208,6 @@ impl Store {
     }
 
     /// Returns the broker accounts: the queue, password hash and deployment ID of each agent.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn agent_accounts(&self) -> Result<Vec<[String; 3]>, StoreError> {
         let rows = self.client().await?.read(ACCOUNTS_SQL, &[]).await?;
         Ok(rows.iter().map(account_from_row).collect())

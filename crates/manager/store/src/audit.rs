@@ -92,9 +92,6 @@ impl Store {
     }
 
     /// Appends a record to the audit log.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn audit_add(&self, record: &AuditRecord) -> Result<(), StoreError> {
         let client = self.writer(&Bookkeeping).await?;
         let values = record.values();

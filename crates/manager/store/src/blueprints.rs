@@ -104,9 +104,6 @@ pub enum PlanRead {
 
 impl Store {
     /// Stores the execution of a validation, but not the blueprint.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn blueprint_validation_record(&self, validated: &NewBlueprint) -> Result<(), StoreError> {
         let mut client = self.writer(&validated.tenant).await?;
         let transaction = client.transaction().await?;
@@ -115,9 +112,6 @@ impl Store {
     }
 
     /// Returns the blueprints that the user's blueprints may import, which are those visible to the user.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn blueprints_importable(&self, reader: &TenantUser) -> Result<Vec<StoredBlueprint>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
@@ -136,9 +130,6 @@ impl Store {
 
     /// Returns the blueprint that `importer` imports under `namespace`, or `None` if the namespace does not refer to a
     /// blueprint.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn blueprint_imported(
         &self,
         importer: &StoredBlueprint,
@@ -165,9 +156,6 @@ impl Store {
     }
 
     /// Returns whether this ID is taken by a blueprint of the tenant or by a global blueprint.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn blueprint_exists(&self, tenant: &TenantName, id: &BlueprintId) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT EXISTS (SELECT FROM blueprints WHERE id = $2 AND (tenant_name = $1 OR visibility = 'global')

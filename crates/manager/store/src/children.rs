@@ -49,9 +49,6 @@ pub struct NodeInstances {
 
 impl Store {
     /// Returns whether a node instance is a component of an execution's deployment.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn is_component_of_execution(
         &self,
         execution: conclave_types::ExecutionId,
@@ -67,9 +64,6 @@ impl Store {
 
     /// Returns the installed instances in the children of these component instances, at any depth. Children that the
     /// reader cannot see are left out, and so are the adopted children that a reinstall keeps.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn instances_below(
         &self,
         reader: &TenantUser,
@@ -122,9 +116,6 @@ impl Store {
     }
 
     /// Returns the child deployments of a deployment's components.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn component_deployments(
         &self,
         tenant: &TenantName,
@@ -139,9 +130,6 @@ impl Store {
     }
 
     /// Returns whether an execution belongs to a component of the claimed execution's deployment.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn is_component_execution(
         &self,
         claim: &ClaimedExecution,
@@ -159,9 +147,6 @@ impl Store {
     }
 
     /// Returns how many direct children of a deployment are environments, and how many are not.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn deployment_children_count(
         &self,
         tenant: &TenantName,

@@ -53,9 +53,6 @@ pub enum ClockState {
 
 impl Store {
     /// Compares the database's clock with the times that the probes have recorded.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn clock_state(&self) -> Result<ClockState, StoreError> {
         let sql = "SELECT (horizon > now() + interval '3 hours') IS TRUE,
                 (horizon > now() + interval '1 minute') IS TRUE, (latest > now() + interval '1 minute') IS TRUE
@@ -71,9 +68,6 @@ impl Store {
 
     /// Moves the times that lie in the future back to the present, as far as that is safe in `state`. It can be
     /// repeated.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn clock_repair(&self, state: ClockState) -> Result<(), StoreError> {
         let scripts: &[&str] = match state {
             ClockState::Steady | ClockState::SlightlyBehind => &[],

@@ -67,9 +67,6 @@ impl Store {
     }
 
     /// Deletes the markers that an earlier call has seen at least ten minutes ago.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn commit_markers_expire(&self, expiry: &mut MarkerExpiry) -> Result<(), StoreError> {
         let last_expired = match expiry.0 {
             Some((_, read_at)) if read_at.elapsed() < RETENTION => return Ok(()),

@@ -82,9 +82,6 @@ impl Store {
     }
 
     /// Returns the dependencies of an execution's deployment whose target is the result of a function.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn computed_dependencies(&self, claim: &ClaimedExecution) -> Result<Vec<ComputedDependency>, StoreError> {
         let sql = "SELECT i.id, f -> 'function' AS function, f #>> '{context,self}' AS self_id,
                 f #>> '{context,source}' AS source_id, f #>> '{context,target}' AS target_id
@@ -145,9 +142,6 @@ impl Store {
     }
 
     /// Records that a deployment used another one, unless that dependency is already stored.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn dependency_record(
         &self,
         source_row: i64,
@@ -164,9 +158,6 @@ impl Store {
 
     /// Returns the IDs and display names of the visible deployments that depend on this deployment or have it as
     /// their environment.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn deployment_consumers(
         &self,
         reader: &TenantUser,

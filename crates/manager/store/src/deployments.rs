@@ -162,9 +162,6 @@ impl Store {
     }
 
     /// Returns those of `ids` that node instances of the tenant already use.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn instance_ids_taken(&self, tenant: &TenantName, ids: &[&str]) -> Result<Vec<String>, StoreError> {
         let sql = "SELECT id FROM node_instances WHERE tenant_name || '' = $1 AND id = ANY($2)";
         let rows = self.client().await?.read(sql, &[&tenant, &ids]).await?;

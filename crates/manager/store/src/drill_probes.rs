@@ -7,9 +7,6 @@ use crate::{Store, StoreError, WritableCluster, request_transaction};
 
 impl Store {
     /// Stores a probe in a request transaction, as a client's write would be. Repeating the call changes nothing.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn drill_probe_add(&self, cluster: &WritableCluster, run: Uuid, number: i64) -> Result<(), StoreError> {
         // An update makes a repeated call wait for the standbys too. The first attempt may not have been replicated.
         let sql = "INSERT INTO drill_probes VALUES ($1, $2) ON CONFLICT (run, number) DO UPDATE SET number = $2";
@@ -21,9 +18,6 @@ impl Store {
     }
 
     /// Returns the numbers of a drill's probes.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn drill_probes(&self, run: Uuid) -> Result<Vec<i64>, StoreError> {
         let rows = self
             .client()
@@ -34,9 +28,6 @@ impl Store {
     }
 
     /// Deletes all probes, including those of drills that were interrupted.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn drill_probes_delete(&self) -> Result<(), StoreError> {
         self.writer(&Bookkeeping)
             .await?

@@ -137,9 +137,6 @@ pub struct DumpReader {
 
 impl Store {
     /// Starts a consistent dump of the database.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn database_dump(&self) -> Result<DumpReader, StoreError> {
         // The connection is detached from the pool, so that no other caller gets a connection with an open transaction.
         let client = Object::take(self.pooled_client().await?);
@@ -158,9 +155,6 @@ impl Store {
     }
 
     /// Returns the objects that currently have resource files.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn file_owners_list(&self) -> Result<Vec<FileOwner>, StoreError> {
         file_owners(&*self.pooled_client().await?).await
     }
@@ -192,18 +186,12 @@ impl DumpReader {
     }
 
     /// Returns the objects that had resource files at the time of the dump.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn file_owners(&self) -> Result<Vec<FileOwner>, StoreError> {
         file_owners(&self.client).await
     }
 
     /// Streams the rows of a table in PostgreSQL's `COPY` format. Events whose type (`cloudify_event` or
     /// `cloudify_log`) is in `excluded_types` are omitted.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn rows(
         &self,
         table: &TableSchema,

@@ -9,9 +9,6 @@ use crate::{Store, StoreError, TableRows};
 impl Store {
     /// Leaves out what newer migrations have added to a dump, as a node that is rolled back ignores it. Returns the new
     /// schema version and tables. The dump's cluster version must be one that this build supports.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn dump_downgrade(&self, schema: i32, dump: Vec<TableRows>) -> Result<(i32, Vec<TableRows>), StoreError> {
         let client = self.pooled_client().await?;
         let own_schema = schema_version(&client).await?;

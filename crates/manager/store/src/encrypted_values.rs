@@ -90,9 +90,6 @@ pub struct EncryptedValueLocation {
 impl Store {
     /// Returns the values of one kind that are not encrypted with `key`, meaning that they do not start with its ID. At
     /// most `limit` values are returned, sorted by tenant and name and starting after `after`.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn encrypted_with_other_keys(
         &self,
         kind: EncryptedValueKind,
@@ -110,9 +107,6 @@ impl Store {
     }
 
     /// Returns whether the database has any encrypted value.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn encrypted_values_exist(&self) -> Result<bool, StoreError> {
         let exists = |kind: EncryptedValueKind| {
             let (table, column, _) = kind.columns();
@@ -124,9 +118,6 @@ impl Store {
 
     /// Replaces a value with its re-encrypted form, unless it has been changed or deleted in the meantime. Returns
     /// whether it was replaced.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn encrypted_value_replace(
         &self,
         location: &EncryptedValueLocation,

@@ -152,9 +152,6 @@ impl Store {
     }
 
     /// Returns the nodes of a deployment.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn nodes_get(&self, deployment_row: i64) -> Result<Vec<NodeRow>, StoreError> {
         let client = self.client().await?;
         let sql =
@@ -170,9 +167,6 @@ impl Store {
     }
 
     /// Returns the given instances of a deployment and their host instances, in no particular order.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn instances_with_hosts(
         &self,
         deployment: &DeploymentInfo,
@@ -204,9 +198,6 @@ impl Store {
     }
 
     /// Returns all instances of the given nodes, or of all nodes of the deployment, sorted by node and index.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn instances_of_nodes(
         &self,
         deployment_row: i64,

@@ -164,9 +164,6 @@ pub(crate) async fn insert_system_execution(
 impl Store {
     /// Stores records, skipping duplicates and records whose execution does not exist. Returns the number of records
     /// stored.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn events_insert(&self, records: &[Masked<EventRecord>]) -> Result<u64, StoreError> {
         if records.is_empty() {
             return Ok(0);
@@ -186,9 +183,6 @@ impl Store {
 
     /// Deletes one batch of the records of executions that ended more than `days` days ago. Returns the number of
     /// records deleted. With 0 days, it keeps all records.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn events_expire(&self, days: u16) -> Result<u64, StoreError> {
         if days == 0 {
             return Ok(0);
@@ -203,9 +197,6 @@ impl Store {
     }
 
     /// Returns those of the given executions that exist.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn executions_existing(&self, ids: &[ExecutionId]) -> Result<Vec<ExecutionId>, StoreError> {
         let client = self.client().await?;
         let ids: Vec<Uuid> = ids.iter().map(|id| id.0).collect();

@@ -181,9 +181,6 @@ impl Store {
     }
 
     /// Returns the progress of a group, or `None` if it does not exist.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn execution_group_progress(&self, id: Uuid) -> Result<Option<GroupProgress>, StoreError> {
         let client = self.client().await?;
         let sql = format!(

@@ -160,9 +160,6 @@ fn claim_from_row(id: ExecutionId, row: &tokio_postgres::Row) -> Result<ClaimedE
 impl Store {
     /// Returns the active executions that none of the `excluded_owners` owns, oldest first, except the held ones.
     /// Returns none while a snapshot is being restored.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn executions_claimable(
         &self,
         excluded_owners: &[String],
@@ -172,9 +169,6 @@ impl Store {
     }
 
     /// Like [`Self::executions_claimable`], but first promotes the waiting executions that may start.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn executions_to_claim(&self, excluded_owners: &[String]) -> Result<Vec<ClaimableExecution>, StoreError> {
         let (claimable, has_waiting) = self.read_claimable(excluded_owners).await?;
         if !has_waiting {
@@ -210,9 +204,6 @@ impl Store {
     /// Makes `owner` the owner of an execution, if its epoch is still `expected_epoch`. Returns `None` if another
     /// manager claimed it first or it has ended. The claim also replaces the execution token with the one that has
     /// `token_hash`, so processes that a deposed owner started can no longer authenticate.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn execution_claim(
         &self,
         id: ExecutionId,
@@ -269,9 +260,6 @@ impl Store {
     }
 
     /// Releases the ownership, so that another manager takes over immediately.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn execution_release(&self, claim: &ClaimedExecution) -> Result<(), StoreError> {
         let client = self.writer(claim).await?;
         let sql = "WITH released AS (
@@ -382,9 +370,6 @@ impl Store {
 
     /// Returns whether an uninstall of the whole deployment has begun, and no install has followed it. The states of
     /// the instances cannot tell, because a failed heal leaves the same ones as a failed uninstall.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn is_uninstalled(&self, claim: &ClaimedExecution) -> Result<bool, StoreError> {
         let sql = format!("SELECT FROM deployments d WHERE row_id = $1 AND {IS_UNINSTALLED}");
         let found = self.client().await?.read_opt(&sql, &[&claim.deployment_row_id]).await?;
@@ -393,9 +378,6 @@ impl Store {
 
     /// Returns the input for workflow planning: the nodes of an execution's deployment and its instances. The nodes'
     /// no-op operations stay folded under one key, as they are stored.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn topology_get(&self, claim: &ClaimedExecution) -> Result<[Vec<JsonText>; 2], StoreError> {
         let nodes = "SELECT to_json(n) FROM (SELECT id, type_hierarchy, host_id, operations, relationships,
                 number_of_instances, min_number_of_instances, max_number_of_instances,

@@ -10,9 +10,6 @@ use crate::{Store, StoreError};
 
 impl Store {
     /// Deletes the secrets of executions that ended more than ten minutes ago.
-    ///
-    /// # Errors
-    /// When the database cannot be written.
     pub async fn execution_secrets_expire(&self) -> Result<(), StoreError> {
         let sql = "DELETE FROM execution_secrets s USING executions e
             WHERE e.id = s.execution_id AND e.ended_at < (SELECT health.trusted_now()) - interval '10 minutes'";
@@ -23,9 +20,6 @@ impl Store {
     /// Records that an execution lost its owner, and returns the number of consecutive takeovers.
     ///
     /// The count restarts after an operation succeeds, after an owner lasts for `window`, and after it reaches `limit`.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn execution_takeover_add(
         &self,
         id: ExecutionId,

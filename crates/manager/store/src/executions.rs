@@ -109,9 +109,6 @@ impl Store {
 
     /// Changes the status to `to` if it is still one of `from`, and wakes the managers. Returns whether the status
     /// changed.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn execution_status_change(
         &self,
         by: &dyn ObjectAuthority<ExecutionId>,
@@ -136,9 +133,6 @@ impl Store {
     /// Resumes a failed or cancelled execution with a new token. An execution that belongs to a group is queued. Failed
     /// and rescheduled operations that were not retried are reset to pending. With `reset_started`, operations that
     /// were in progress are reset too.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn execution_resume(
         &self,
         by: &dyn ObjectAuthority<ExecutionId>,
@@ -153,9 +147,6 @@ impl Store {
     }
 
     /// Returns whether a later execution keeps a failed or cancelled one from being resumed.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn execution_is_superseded(&self, id: ExecutionId) -> Result<bool, StoreError> {
         let sql = format!(
             "SELECT WHERE EXISTS (SELECT {SUPERSEDING}) OR EXISTS (SELECT {UPDATE_OF_EXECUTION} AND {HAS_OTHER_START})"

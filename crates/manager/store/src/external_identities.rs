@@ -47,9 +47,6 @@ pub enum LoginRefusal {
 impl Store {
     /// Finds or creates the account, replaces its mapped memberships, and stores the session. Repeating the call
     /// changes nothing more. A user without a mapped group loses all tokens.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn external_login(&self, login: &ExternalLogin) -> Result<Result<(), LoginRefusal>, StoreError> {
         let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;
@@ -59,9 +56,6 @@ impl Store {
     }
 
     /// Returns the identity that a user is linked to.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn external_identity_get(&self, user: i32) -> Result<Option<ExternalIdentity>, StoreError> {
         let sql = "SELECT issuer, subject FROM external_identities WHERE user_id = $1";
         let row = self.client().await?.read_opt(sql, &[&user]).await?;
@@ -127,9 +121,6 @@ impl Store {
     }
 
     /// Shortens the tokens of all users of single sign-on to this many hours after their last login.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn external_tokens_limit(&self, cluster: &WritableCluster, hours: i32) -> Result<(), StoreError> {
         let sql =
             "WITH limited AS (UPDATE external_identities SET valid_until = last_login_at + make_interval(hours => $1)

@@ -66,9 +66,6 @@ pub(crate) fn pending_cleanup_error() -> StoreError {
 
 impl Store {
     /// Schedules a cleanup. Until `delay` has passed, it protects the files from other cleanups.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn file_cleanup_create(
         &self,
         resource: ResourceWithFiles,
@@ -84,18 +81,12 @@ impl Store {
     }
 
     /// Makes a cleanup due immediately.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn file_cleanup_make_due(&self, id: Uuid) -> Result<(), StoreError> {
         let sql = "UPDATE requests.file_cleanups SET due_at = now() WHERE id = $1";
         self.writer(&Bookkeeping).await?.write(sql, &[&id]).await.map(drop)
     }
 
     /// Returns the cleanups that are due.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn file_cleanups_due(&self) -> Result<Vec<FileCleanup>, StoreError> {
         let sql = "SELECT to_jsonb(c) FROM requests.file_cleanups c WHERE due_at <= now()";
         let rows = self.client().await?.read(sql, &[]).await?;
@@ -103,9 +94,6 @@ impl Store {
     }
 
     /// Returns whether the files of a resource are needed.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn file_usage(&self, resource: &ResourceWithFiles) -> Result<FileUsage, StoreError> {
         let rows = match resource {
             ResourceWithFiles::Blueprint { .. } => "blueprints WHERE tenant_name = r.tenant AND id = r.id",
@@ -130,9 +118,6 @@ impl Store {
     }
 
     /// Deletes a cleanup that is finished or no longer needed.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn file_cleanup_delete(&self, id: Uuid) -> Result<(), StoreError> {
         let sql = "DELETE FROM requests.file_cleanups WHERE id = $1";
         self.writer(&Bookkeeping).await?.write(sql, &[&id]).await.map(drop)

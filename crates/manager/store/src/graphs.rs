@@ -80,9 +80,6 @@ pub struct Progress {
 
 impl Store {
     /// Returns the execution's graph with this name, if it is stored.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn graph_get(&self, execution: ExecutionId, name: &str) -> Result<Option<StoredGraph>, StoreError> {
         let client = self.client().await?;
         let find = "SELECT id, failure FROM tasks_graphs WHERE execution_id = $1 AND name = $2";

@@ -147,9 +147,6 @@ fn stored_record(row: &Row) -> Result<StoredHealRecord, StoreError> {
 impl Store {
     /// Returns the hosts with an agent in `deployments`, and all instances of those that are also `watched`. The
     /// result is sorted by deployment and host.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn heal_instances(&self, watched: &[i64], deployments: &[i64]) -> Result<Vec<InstanceFacts>, StoreError> {
         let rows = self
             .client()
@@ -166,9 +163,6 @@ impl Store {
     }
 
     /// Returns the stored decisions of these deployments.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn heal_records(&self, deployments: &[i64]) -> Result<Vec<StoredHealRecord>, StoreError> {
         let rows = self.client().await?.read(RECORDS_SQL, &[&deployments]).await?;
         rows.iter().map(stored_record).collect()

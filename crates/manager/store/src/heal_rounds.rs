@@ -59,9 +59,6 @@ pub struct HealCheck {
 
 impl Store {
     /// Begins a round, without writing anything.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn heal_round_begin(&self) -> Result<HealRound, StoreError> {
         let sql = "SELECT epoch, manager, clock, extract(epoch FROM now())::float8 AS now,
                 extract(epoch FROM now())::float8 - unix_time AS elapsed,
@@ -83,9 +80,6 @@ impl Store {
     }
 
     /// Stores changes of a round. Returns `false` if another manager has written a decision since the round began.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn heal_round_commit(
         &self,
         round: &mut HealRound,
@@ -179,9 +173,6 @@ impl Store {
     }
 
     /// Returns whether a host is dead, and its heal waits for the executions of this deployment.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn heal_is_blocked(&self, deployment: i64, host: &str) -> Result<bool, StoreError> {
         let sql = "SELECT FROM health.heal_records
             WHERE deployment_row_id = $1 AND host = $2 AND record ->> 'is_blocked' = 'true' LIMIT 1";
@@ -190,9 +181,6 @@ impl Store {
     }
 
     /// Returns the decision behind an execution, or `None` if no `host_failure` policy has started it.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn heal_check(&self, claim: &ClaimedExecution) -> Result<Option<HealCheck>, StoreError> {
         let sql = "SELECT r.host, r.record, (SELECT round FROM health.heal_rounds) AS round,
                 EXISTS (SELECT FROM policy_pauses p WHERE (p.deployment_row_id, p.group_name, p.policy)

@@ -90,9 +90,6 @@ impl HealthAssessment {
 
 impl Store {
     /// Returns the next batch of deployments to assess, from the marks up to `last_mark`.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn health_stale(&self, assessor: Assessor, last_mark: i64) -> Result<StaleDeployments, StoreError> {
         let turn = tokio::time::timeout(self.timeout(), Arc::clone(&self.health_turn).lock_owned()).await;
         let turn = turn.map_err(|_| StoreError::Unavailable("timed out waiting for another assessment".into()))?;
@@ -109,9 +106,6 @@ impl Store {
 
     /// Stores an assessment, and queues its events in the same transaction. Returns false, and changes nothing, if
     /// another manager has stored one since the batch was read.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn health_store(
         &self,
         stale: &StaleDeployments,

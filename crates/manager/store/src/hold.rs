@@ -67,18 +67,12 @@ fn uuids(ids: &[ExecutionId]) -> Vec<Uuid> {
 
 impl Store {
     /// Returns whether the cluster is held.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn hold_exists(&self) -> Result<bool, StoreError> {
         let sql = "SELECT EXISTS (SELECT FROM recovery.hold)";
         Ok(self.client().await?.read_one(sql, &[]).await?.get(0))
     }
 
     /// Lists the held work. It is empty if the cluster is not held.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn held_work(&self) -> Result<HeldWork, StoreError> {
         let client = self.client().await?;
         let sql = format!(
@@ -106,9 +100,6 @@ impl Store {
     }
 
     /// Lets the managers run these executions and their children, if they are held.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn held_executions_release(
         &self,
         cluster: &WritableCluster,
@@ -121,9 +112,6 @@ impl Store {
 
     /// Cancels these executions and their children if they are held, without running any operation or rollback. Returns
     /// their number. A plugin update ends when a manager has cancelled its deployments' executions.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn held_executions_cancel(
         &self,
         cluster: &WritableCluster,
@@ -174,9 +162,6 @@ impl Store {
     }
 
     /// Disables the schedules that [`Self::held_work`] lists.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn held_schedules_disable(&self, cluster: &WritableCluster) -> Result<(), StoreError> {
         let sql = "UPDATE execution_schedules SET enabled = false, version = version + 1,
                 latest_error = 'disabled by an operator after a restore'
@@ -185,9 +170,6 @@ impl Store {
     }
 
     /// Ends the hold, unless the database is outdated. The managers find the released work with their next poll.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn hold_end(&self) -> Result<(), StoreError> {
         let sql = format!(
             "WITH released AS (DELETE FROM recovery.held_executions WHERE {NOT_OUTDATED})

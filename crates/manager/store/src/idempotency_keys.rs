@@ -31,9 +31,6 @@ pub struct StoredResponse {
 impl Store {
     /// Claims a key for 24 hours, or returns its response if a request has already used it. If that request is still
     /// running, this call waits for it.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn idempotency_key_claim(
         &self,
         key: &IdempotencyKey,
@@ -65,9 +62,6 @@ impl Store {
     }
 
     /// Stores the response for a key that the current request has claimed.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn idempotency_key_complete(
         &self,
         key: &IdempotencyKey,
@@ -89,9 +83,6 @@ impl Store {
     }
 
     /// Deletes the keys that have expired.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn idempotency_keys_expire(&self) -> Result<(), StoreError> {
         let sql = "DELETE FROM requests.idempotency_keys WHERE ctid = ANY (ARRAY(
             SELECT ctid FROM requests.idempotency_keys WHERE expires_at <= (SELECT health.trusted_now())

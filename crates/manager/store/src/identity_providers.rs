@@ -15,9 +15,6 @@ pub struct StoredLdapSettings {
 
 impl Store {
     /// Returns the encrypted settings of a provider, if it is configured.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn identity_provider_get(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let sql = "SELECT settings FROM identity_providers WHERE name = $1";
         let row = self.client().await?.read_opt(sql, &[&name]).await?;
@@ -25,9 +22,6 @@ impl Store {
     }
 
     /// Replaces the settings of a provider. `None` removes the provider.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn identity_provider_put(
         &self,
         cluster: &WritableCluster,

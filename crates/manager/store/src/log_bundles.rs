@@ -49,9 +49,6 @@ impl Store {
 
     /// Returns the executions of the bundles that are being created, each with whether this node's logs are still
     /// missing.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn log_bundles_in_progress(&self, node: &str) -> Result<Vec<(ExecutionId, bool)>, StoreError> {
         let sql = "SELECT execution_id,
                 execution_id IN (SELECT execution_id FROM log_bundle_parts WHERE node = $1 AND archive IS NULL)
@@ -61,9 +58,6 @@ impl Store {
     }
 
     /// Stores one node's log archive.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn log_bundle_part_put(
         &self,
         execution: ExecutionId,
@@ -80,9 +74,6 @@ impl Store {
 
     /// Finishes a bundle that has the logs of all nodes or has waited 20 s for them. The bundle's error lists the nodes
     /// that sent none.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn log_bundle_try_finish(&self, execution: ExecutionId) -> Result<(), StoreError> {
         let sql = "WITH parts AS (SELECT count(archive) AS given,
                 string_agg(node, ', ' ORDER BY node) FILTER (WHERE archive IS NULL) AS silent
@@ -104,9 +95,6 @@ impl Store {
     }
 
     /// Returns the zip archives that the nodes have contributed.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn log_bundle_parts(&self, id: &LogBundleId) -> Result<Vec<Vec<u8>>, StoreError> {
         let sql = "SELECT archive FROM log_bundles JOIN log_bundle_parts USING (execution_id)
             WHERE id = $1 AND archive IS NOT NULL ORDER BY node";
@@ -115,9 +103,6 @@ impl Store {
     }
 
     /// Deletes a bundle. If it is still being created, its execution is cancelled.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn log_bundle_delete(&self, cluster: &WritableCluster, id: &LogBundleId) -> Result<(), StoreError> {
         let sql = "WITH gone AS (DELETE FROM log_bundles WHERE id = $1 RETURNING execution_id)
             UPDATE executions SET status = 'cancelled', ended_at = now() FROM gone

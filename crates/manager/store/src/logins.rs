@@ -7,9 +7,6 @@ use crate::{Store, StoreError, WritableCluster};
 
 impl Store {
     /// Returns whether failed logins from this address have locked the user out.
-    ///
-    /// # Errors
-    /// When the database cannot be read.
     pub async fn login_is_locked(&self, user: i32, from: IpAddr) -> Result<bool, StoreError> {
         let sql = "SELECT FROM login_attempts
             WHERE user_id = $1 AND source = $2 AND attempts_left = 0 AND forgotten_at > now()";
@@ -18,9 +15,6 @@ impl Store {
     }
 
     /// Counts a failed login. After `limit` failures, the user is locked out from this address for `minutes`.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn login_failed(&self, user: i32, from: IpAddr, limit: i32, minutes: i32) -> Result<(), StoreError> {
         let client = self.writer(&Bookkeeping).await?;
         let sql = "INSERT INTO login_attempts AS a (user_id, source, attempts_left, forgotten_at)
@@ -32,9 +26,6 @@ impl Store {
     }
 
     /// Records a successful login and clears the failed attempts from this address.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn login_succeeded(&self, user: i32, from: IpAddr) -> Result<(), StoreError> {
         let client = self.writer(&Bookkeeping).await?;
         let sql = "WITH forgiven AS (DELETE FROM login_attempts WHERE user_id = $1 AND source = $2)
@@ -44,9 +35,6 @@ impl Store {
     }
 
     /// Clears a user's failed logins for all addresses. Returns whether the user was locked out from any address.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn user_unlock(&self, cluster: &WritableCluster, user: i32) -> Result<bool, StoreError> {
         let client = self.writer(cluster).await?;
         let sql = "DELETE FROM login_attempts WHERE user_id = $1 RETURNING attempts_left = 0 AND forgotten_at > now()";

@@ -44,9 +44,6 @@ impl RequestPreconditions {
 
 impl Store {
     /// Returns the preconditions for a request in `tenant`.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn request_preconditions(&self, tenant: Option<&TenantName>) -> Result<RequestPreconditions, StoreError> {
         let sql = format!("SELECT {}", RequestPreconditions::columns("$1::text"));
         let row = self.client().await?.read_one(&sql, &[&tenant]).await?;
@@ -55,9 +52,6 @@ impl Store {
 
     /// Returns the maintenance status in API format. If the mode was requested and the last execution has ended, this
     /// call activates it.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read or written.
     pub async fn maintenance(&self) -> Result<Maintenance, StoreError> {
         let client = self.writer(&Bookkeeping).await?;
         let begin = format!(
@@ -83,9 +77,6 @@ impl Store {
 
     /// Requests maintenance mode, or ends it if `requested_by` is `None`. Returns `false` if it is already in that
     /// state.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn maintenance_set(&self, cluster: &WritableCluster, is_active: bool) -> Result<bool, StoreError> {
         let client = self.writer(cluster).await?;
         let changed = match is_active.then(|| cluster.username()) {

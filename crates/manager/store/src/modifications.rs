@@ -45,9 +45,6 @@ const ABANDONED: &str = "FROM executions e JOIN deployment_modifications m USING
 
 impl Store {
     /// Returns the instance lists of the modification that an execution has started, if any.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn modification_get(&self, claim: &ClaimedExecution) -> Result<Option<Value>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT node_instances FROM deployment_modifications WHERE id = $1";
@@ -56,9 +53,6 @@ impl Store {
     }
 
     /// Returns the added and related instances of an unfinished modification that is not this execution's own.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn abandoned_modification_added(&self, claim: &ClaimedExecution) -> Result<Option<Value>, StoreError> {
         let sql = format!("SELECT m.node_instances -> 'added_and_related' {ABANDONED}");
         let row = self.client().await?.read_opt(&sql, &[&claim.id.0]).await?;
@@ -66,9 +60,6 @@ impl Store {
     }
 
     /// Returns the instance lists of a deployment's unfinished modification, if it has one.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn unfinished_modification_get(
         &self,
         tenant: &TenantName,

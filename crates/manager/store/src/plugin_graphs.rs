@@ -35,9 +35,6 @@ pub struct UnstoredOperationCounts {
 
 impl Store {
     /// Returns an operation from an execution's stored graphs, or `None` if it is not stored.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn operation_find(
         &self,
         claim: &ClaimedExecution,

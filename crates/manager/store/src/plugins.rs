@@ -163,9 +163,6 @@ impl Store {
 
     /// Returns the plugins that a tenant may use, with its own first. If `package` is set, only plugins of that package
     /// are returned.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn plugins_usable(
         &self,
         tenant: &TenantName,
@@ -184,9 +181,6 @@ impl Store {
 
     /// Returns the plugins that the user may import, which are those visible to the user. The plugins of the user's
     /// tenant come first.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn plugins_importable(&self, reader: &TenantUser) -> Result<Vec<PluginRow>, StoreError> {
         let client = self.client().await?;
         let visible = row_visible_condition("p", "$1", "$2");
@@ -245,9 +239,6 @@ impl Store {
 
     /// Returns the blueprints whose plans refer to this plugin's package and version. Each is given as `id`, or as
     /// `tenant/id` if it belongs to another tenant.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn plugin_blueprints(&self, plugin: &PluginRow, user: &Username) -> Result<Vec<String>, StoreError> {
         let client = self.client().await?;
         let name = id_if_visible("b", "$1", "$4");
@@ -269,9 +260,6 @@ impl Store {
 
     /// Returns the tenants whose deployments use this plugin's package and version, each with the number of those
     /// deployments. A tenant that has another upload of that version does not need this one.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn plugin_deployment_counts(&self, plugin: &PluginRow) -> Result<Vec<(String, i64)>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT d.tenant_name, count(*) FROM deployments d
@@ -295,9 +283,6 @@ impl Store {
 
     /// Returns the uploads of a package that a tenant may use and that only a system administrator can have
     /// provided.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn plugins_of_administrators(&self, tenant: &TenantName, package: &str) -> Result<Vec<Uuid>, StoreError> {
         let sql = "SELECT p.id FROM plugins p LEFT JOIN users u ON u.id = p.created_by
             WHERE p.package_name = $2 AND (p.visibility = 'global' OR p.tenant_name = $1 AND u.role = 'sys_admin')";
@@ -356,9 +341,6 @@ impl Store {
     }
 
     /// Returns the plugins that users have requested to install on a manager.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn plugins_pending(&self, manager: &str) -> Result<Vec<PluginRow>, StoreError> {
         let sql = format!(
             "SELECT {COLUMNS} FROM plugins p WHERE id IN (SELECT plugin_id FROM plugin_states
@@ -376,9 +358,6 @@ impl Store {
 
     /// Returns those of the given deployment row IDs that still exist. A deployment that was deleted and recreated has
     /// a new row ID.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn deployments_existing(&self, rows: &[i64]) -> Result<Vec<i64>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT row_id FROM deployments WHERE row_id = ANY($1)";

@@ -102,9 +102,6 @@ impl ObjectAuthority<ExecutionId> for ActivePluginsUpdate {
 
 impl Store {
     /// Returns a blueprint's deployments in all tenants. `versions` maps packages to their new versions.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn blueprint_deployments(
         &self,
         tenant: &TenantName,
@@ -209,9 +206,6 @@ impl Store {
     }
 
     /// Returns the plugins updates that are in progress.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn plugins_updates_active(&self) -> Result<Vec<ActivePluginsUpdate>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT p.id, p.execution_id, e.status, p.tenant_name, u.username, p.created_by AS creator,
@@ -257,9 +251,6 @@ impl Store {
     }
 
     /// Records why a deployment cannot get the new plugin versions.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn plugins_update_reject(
         &self,
         update: &ActivePluginsUpdate,
@@ -279,9 +270,6 @@ impl Store {
 
     /// Ends a plugins update and its execution. If all deployments in all tenants were updated, the blueprint gets the
     /// new versions too. The call is idempotent.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn plugins_update_end(
         &self,
         update: &ActivePluginsUpdate,

@@ -79,9 +79,6 @@ impl Store {
     /// Finds the instance that a metric point refers to, in the tenant of the agent whose account is `sender`.
     ///
     /// Without a sender, it finds the instance only if no agent of another tenant could have sent the point.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn metric_source_find(
         &self,
         sender: Option<&str>,
@@ -111,9 +108,6 @@ impl Store {
 
     /// Updates a cache with the row IDs of the deployments that have policies, each with a hash that changes when the
     /// policies change. Returns the deployments whose policies or instances may have changed.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn policy_deployments_refresh(&self, cache: &mut HostCache<(i64, i64)>) -> Result<Vec<i64>, StoreError> {
         let sql = "SELECT d.row_id, policy_config_hash(d) FROM deployments d
             WHERE d.row_id = changed.row_id AND groups @? '$.*.policies.*'";
@@ -122,9 +116,6 @@ impl Store {
     }
 
     /// Returns a deployment with policies, or `None` if it no longer exists.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn policy_deployment_get(&self, row: i64) -> Result<Option<PolicyDeployment>, StoreError> {
         let sql = "SELECT d.tenant_name AS tenant, d.id, d.created_by, u.username, d.create_execution_id,
                 d.row_id, policy_config_hash(d) AS config_hash,
@@ -144,9 +135,6 @@ impl Store {
 
     /// Returns the instances of the given deployments, keyed by instance ID. Instances whose agent is connected to
     /// another cluster are omitted.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn policy_deployment_instances(&self, rows: &[i64]) -> Result<Vec<(i64, Value)>, StoreError> {
         let sql = "SELECT r,
                 coalesce((SELECT json_object_agg(i.id,

@@ -11,9 +11,6 @@ const POLICY: &str = "(deployment_row_id, group_name, policy) = ($1, $2, $3)";
 
 impl Store {
     /// Returns the policies of a deployment, sorted by group and name.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn policy_states(
         &self,
         tenant: &TenantName,
@@ -66,9 +63,6 @@ impl Store {
     }
 
     /// Stores the error of a policy. The next firing, or a change of the deployment's policies, clears it.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn policy_error_set(
         &self,
         deployment: &PolicyDeployment,

@@ -315,9 +315,6 @@ impl Store {
     }
 
     /// Returns a number that changes after every commit that modified data, except probes and routine heartbeats.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn revision(&self) -> Result<i64, StoreError> {
         let client = self.client().await?;
         let row = client.read_one(&format!("SELECT {REVISION}"), &[]).await?;

@@ -20,9 +20,6 @@ pub struct PrimaryChange {
 
 impl Store {
     /// Records a primary change. The write pause is measured from `at` until this insert.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn primary_change_add(&self, change: &PrimaryChange) -> Result<(), StoreError> {
         let sql = "INSERT INTO switches VALUES ($1, 1000 * extract(epoch FROM now() - $1::timestamptz), $2, $3, $4, $5)
             ON CONFLICT DO NOTHING";

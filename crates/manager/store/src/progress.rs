@@ -12,9 +12,6 @@ const MAX_LISTED_OPERATIONS: i64 = 10;
 impl Store {
     /// Returns what an execution is waiting for, as a list of `{what, id, since, until}`. The list is empty if the
     /// execution has ended. `until` is the earliest time at which it can continue.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn execution_waits_for(&self, id: ExecutionId) -> Result<Vec<Wait>, StoreError> {
         let client = self.client().await?;
         let sql = format!(

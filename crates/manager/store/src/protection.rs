@@ -119,9 +119,6 @@ impl LabelledDeployment {
 
 impl Store {
     /// Returns the protections that apply to a deployment, for errors that all of its readers see.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn protections(&self, tenant: &TenantName, deployment: &DeploymentId) -> Result<Protections, StoreError> {
         let any_reader = TenantUser {
             tenant: tenant.clone(),
@@ -131,9 +128,6 @@ impl Store {
     }
 
     /// Like [`Self::protections`], but the errors name the private deployments that `reader` can see.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn protections_for(
         &self,
         reader: &TenantUser,

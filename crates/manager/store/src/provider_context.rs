@@ -6,9 +6,6 @@ use crate::{Store, StoreError, WritableCluster};
 
 impl Store {
     /// Returns the name and content of the provider context, if one is stored.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn provider_context_get(&self) -> Result<Option<(String, Value)>, StoreError> {
         let client = self.client().await?;
         let row = client
@@ -18,9 +15,6 @@ impl Store {
     }
 
     /// Stores the provider context. Returns `false` if a different one exists and `replace` is false.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn provider_context_put(
         &self,
         cluster: &WritableCluster,

@@ -41,9 +41,6 @@ const SELECT_STARTABLE: &str = concat!(
 impl Store {
     /// Changes executions that may now start to `pending`, and wakes the managers. If several managers call this
     /// concurrently, each execution is promoted only once.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn executions_promote(&self) -> Result<(), StoreError> {
         let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;

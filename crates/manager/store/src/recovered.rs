@@ -82,9 +82,6 @@ impl RecoveredStore {
     }
 
     /// Returns at most `limit` encrypted values of one kind, sorted by tenant and name and starting after `after`.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn encrypted_values(
         &self,
         kind: EncryptedValueKind,
@@ -101,18 +98,12 @@ impl RecoveredStore {
     }
 
     /// Makes policies ignore each host until its agent has connected to this cluster.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn mark_agents_restored(&self) -> Result<(), StoreError> {
         let sql = "UPDATE agents SET state = 'restored' WHERE state = 'started'";
         or_empty(self.0.batch_execute(sql).await)
     }
 
     /// Returns the agents with the addresses that they know. A database of an earlier release has no sessions.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn agent_endpoints(&self) -> Result<Vec<crate::AgentEndpoints>, StoreError> {
         let sql = r#"SELECT jsonb_build_object('tenant', a.tenant_name, 'deployment', d.id, 'name', a.name,
                 'known', jsonb_build_object('addresses', coalesce(
@@ -127,9 +118,6 @@ impl RecoveredStore {
     }
 
     /// Holds the cluster and all executions that have not ended. `role` is the managers' database role.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn hold(&self, role: &'static str) -> Result<(), StoreError> {
         let sql = format!(
             "{HOLD_SCHEMA_SQL}

@@ -88,17 +88,11 @@ impl Store {
     }
 
     /// Returns the remote task that an operation has offered or adopted.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn remote_task_get(&self, id: OperationId) -> Result<Option<RemoteTask>, StoreError> {
         Ok(self.remote_tasks("id = $1 OR adopted_by = $1", &[&id.0]).await?.pop())
     }
 
     /// Returns the task with this token, unless it already has a reply.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn remote_task_find(&self, token_hash: &str) -> Result<Option<RemoteTask>, StoreError> {
         Ok(self
             .remote_tasks("token_hash = $1 AND reply IS NULL", &[&token_hash])
@@ -108,9 +102,6 @@ impl Store {
 
     /// Returns the tasks that an agent or manager has not replied to, except those that have a lease, and the
     /// offers of held executions.
-    ///
-    /// # Errors
-    /// When the database cannot be read.
     pub async fn remote_tasks_open(&self, worker: &str) -> Result<Vec<RemoteTask>, StoreError> {
         let condition = format!(
             "worker = $1 AND reply IS NULL AND renewals IS NULL
@@ -243,9 +234,6 @@ impl Store {
     /// Takes an offered task for one incarnation of its worker, and changes its token hash to `next_token_hash`.
     /// Returns false if the task must not run, or if another incarnation holds the agent's session. The same
     /// incarnation may repeat the call.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn remote_task_take(
         &self,
         token_hash: &str,
@@ -266,9 +254,6 @@ impl Store {
     }
 
     /// Stores a task's reply, and records on its operation which worker ran it. Only the first reply is kept.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn remote_task_reply(&self, worker: &str, token_hash: &str, reply: &str) -> Result<(), StoreError> {
         self.writer(&Bookkeeping)
             .await?
@@ -279,9 +264,6 @@ impl Store {
 
     /// Deletes the tasks of executions that ended more than a minute ago. The delay lets killed operations still store
     /// what they have created. An agent's unsettled task stays for as long as it may be running or be resumed.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn remote_tasks_clear(&self) -> Result<(), StoreError> {
         let sql = format!(
             "DELETE FROM remote_tasks t WHERE NOT EXISTS (

@@ -140,18 +140,12 @@ impl Default for ExpiryCursor {
 
 impl Store {
     /// Returns the time by which things may expire, or `None` while nothing may.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn expiry_time(&self) -> Result<Option<Timestamp>, StoreError> {
         let client = self.client().await?;
         Ok(client.read_one(&format!("SELECT {CUTOFF}"), &[&0_i32]).await?.get(0))
     }
 
     /// Deletes one batch of the rows that are older than `days` days. Returns whether more may remain.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn rows_expire(&self, rows: ExpiringRows, days: u16) -> Result<bool, StoreError> {
         let ExpiringRows { table, batch_size, .. } = rows;
         let condition = rows.condition.replace("{cutoff}", CUTOFF);
@@ -166,9 +160,6 @@ impl Store {
 
     /// Deletes one batch of the executions that ended more than `days` days ago and that nothing needs, or of their
     /// events. Returns the position of the next batch, or `None` at the end of the pass.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn executions_expire(&self, days: u16, from: ExpiryCursor) -> Result<Option<ExpiryCursor>, StoreError> {
         let days = i32::from(days);
         let mut client = self.writer(&Bookkeeping).await?;
@@ -219,9 +210,6 @@ impl Store {
     }
 
     /// Merges one batch of the rows of `health.execution_counts`. Returns whether more may remain.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn execution_counts_merge(&self) -> Result<bool, StoreError> {
         const KEY: &str = "tenant_name, deployment_row_id, blueprint_id, is_system_workflow";
         let sql = format!(

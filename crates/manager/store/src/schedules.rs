@@ -134,9 +134,6 @@ impl Store {
     }
 
     /// Replaces the definition of a schedule. Returns `false` if the schedule has changed since it was read.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn schedule_change(
         &self,
         target: &WritableResource<DeploymentId>,
@@ -192,9 +189,6 @@ impl Store {
 
     /// Returns the schedules that have a due occurrence. Each comes with the database's current time, because the
     /// managers' clocks may differ from it.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn schedules_due(&self) -> Result<Vec<(StoredSchedule, Timestamp)>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
@@ -210,9 +204,6 @@ impl Store {
 
     /// Returns the enabled schedules that have no occurrence in the next minute but may have one later, each with the
     /// database's current time.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn schedules_waiting(&self) -> Result<Vec<(StoredSchedule, Timestamp)>, StoreError> {
         let sql = format!(
             "{SELECT_SCHEDULES} WHERE s.enabled AND (s.next_occurrence <= now() + interval '1 minute') IS NOT TRUE
@@ -225,9 +216,6 @@ impl Store {
     }
 
     /// Records why an occurrence cannot start yet. It stays due, but behind all other schedules.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn schedule_postpone(&self, schedule: &StoredSchedule, reason: &str) -> Result<(), StoreError> {
         let sql = "UPDATE execution_schedules SET latest_error = $3
             WHERE row_id = $1 AND version = $2 AND latest_error IS DISTINCT FROM $3";
@@ -241,9 +229,6 @@ impl Store {
 
     /// Makes a schedule continue at `next`. The executions that it started for later times no longer count as its
     /// occurrences. Returns `false` if the schedule has changed since it was read.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn schedule_rewind(&self, schedule: &StoredSchedule, next: Timestamp) -> Result<bool, StoreError> {
         let sql = "WITH rewound AS (
                 UPDATE execution_schedules SET next_occurrence = $3, latest_error = NULL, version = version + 1

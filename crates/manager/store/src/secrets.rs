@@ -188,9 +188,6 @@ impl Store {
     }
 
     /// Returns the secret with this key that is visible to a user in a tenant.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn secret_get(&self, reader: &TenantUser, key: &SecretKey) -> Result<Option<SecretRow>, StoreError> {
         let client = self.client().await?;
         let visible = row_visible_condition("s", "$1", "$2");
@@ -200,9 +197,6 @@ impl Store {
     }
 
     /// Returns whether an operation of this execution's deployment has created the secret.
-    ///
-    /// # Errors
-    /// Fails if the database is unavailable.
     pub async fn secret_is_of_deployment(
         &self,
         secret: &SecretRow,
@@ -218,9 +212,6 @@ impl Store {
     }
 
     /// Returns the secrets of all tenants that use the provider with this row ID.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn secrets_of_provider(&self, provider: i64) -> Result<Vec<SecretRow>, StoreError> {
         let sql = format!("{SELECT_SECRETS} WHERE s.provider_row_id = $1");
         let rows = self.client().await?.read(&sql, &[&provider]).await?;
@@ -228,9 +219,6 @@ impl Store {
     }
 
     /// Returns the keys of all secrets that are visible to a user in a tenant.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn secret_keys(&self, reader: &TenantUser) -> Result<HashSet<String>, StoreError> {
         let client = self.client().await?;
         let sql = format!(
@@ -243,9 +231,6 @@ impl Store {
 
     /// Returns the secrets with the given tenants and keys, in the same order. Secrets that no longer exist are
     /// omitted.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn secrets_get(&self, requested: &[(TenantName, SecretKey)]) -> Result<Vec<SecretRow>, StoreError> {
         let client = self.client().await?;
         let (tenants, keys): (Vec<&str>, Vec<&str>) = requested

@@ -99,9 +99,6 @@ impl Store {
     }
 
     /// Returns the providers of one type, in all tenants.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn providers_of_type(&self, kind: &str) -> Result<Vec<ProviderRow>, StoreError> {
         let sql = "SELECT row_id, tenant_name, name, type, connection, visibility AS provider_visibility
             FROM secrets_providers WHERE type = $1";
@@ -110,9 +107,6 @@ impl Store {
     }
 
     /// Returns the providers that have secrets, in all tenants.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn providers_in_use(&self) -> Result<Vec<ProviderRow>, StoreError> {
         let sql = "SELECT row_id, tenant_name, name, type, connection, visibility AS provider_visibility
             FROM secrets_providers p, LATERAL (SELECT FROM secrets WHERE provider_row_id = p.row_id LIMIT 1) used";

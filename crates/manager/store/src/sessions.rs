@@ -10,9 +10,6 @@ impl Store {
     /// their number.
     ///
     /// It uses its own connection, because all pooled ones may be waiting for those locks.
-    ///
-    /// # Errors
-    /// Fails if the database is unavailable.
     pub async fn sessions_terminate(&self, managers: &[String]) -> Result<u64, StoreError> {
         // Another cluster's managers may have the same names.
         if self.is_distrusted() {

@@ -20,9 +20,6 @@ pub struct StoredSetting {
 
 impl Store {
     /// Returns the settings of a scope by name, each with `value`, `updated_at` and `updater_name`.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn settings_get(&self, scope: &str) -> Result<BTreeMap<String, StoredSetting>, StoreError> {
         let sql = "SELECT coalesce(jsonb_object_agg(name, jsonb_build_object(
             'value', value, 'updated_at', api_time(updated_at), 'updater_name', updated_by)), '{}')
@@ -31,9 +28,6 @@ impl Store {
     }
 
     /// Returns the value of [`REINSTALL_ON_UPDATE_FAILURE`].
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn reinstalls_on_update_failure(&self) -> Result<bool, StoreError> {
         let settings = self.settings_get("workflow").await?;
         let setting = settings.get(REINSTALL_ON_UPDATE_FAILURE);
@@ -41,9 +35,6 @@ impl Store {
     }
 
     /// Stores a setting. A null value means that it is unset.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn setting_put(
         &self,
         cluster: &WritableCluster,
@@ -61,9 +52,6 @@ impl Store {
     }
 
     /// Grants a permission to a role, or revokes it. The change applies from the next request on.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn permission_set(
         &self,
         cluster: &WritableCluster,

@@ -128,9 +128,6 @@ impl Store {
     }
 
     /// Marks a snapshot as uploaded.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn snapshot_upload_finish(&self, new: &NewSnapshot) -> Result<(), StoreError> {
         let sql = "UPDATE snapshots SET status = 'uploaded' WHERE id = $1";
         self.writer(&new.tenant).await?.write(sql, &[&new.id]).await.map(drop)
@@ -240,9 +237,6 @@ impl Store {
     }
 
     /// Returns whether a snapshot is being restored.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn is_restoring(&self) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT EXISTS (SELECT FROM restoration)";
@@ -250,9 +244,6 @@ impl Store {
     }
 
     /// Claims for `owner` the oldest active snapshot job that none of the `excluded_owners` owns, if there is one.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn snapshot_job_claim(
         &self,
         owner: &str,
@@ -292,9 +283,6 @@ impl Store {
     }
 
     /// Returns whether the database already contains the data of the snapshot that `job` restores.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn snapshot_is_loaded(&self, job: &SnapshotJob) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT coalesce(bool_or(is_loaded), false) FROM restoration WHERE execution_id = $1";

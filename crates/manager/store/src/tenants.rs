@@ -35,9 +35,6 @@ impl std::fmt::Display for Member<'_> {
 
 impl Store {
     /// Returns whether a tenant exists.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn tenant_exists(&self, name: &TenantName) -> Result<bool, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT EXISTS (SELECT FROM tenants WHERE name = $1)";

@@ -90,9 +90,6 @@ pub(crate) async fn insert_token(
 
 impl Store {
     /// Returns the token with this ID, for a request in `tenant`.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn token_find(&self, id: &TokenId, tenant: Option<&TenantName>) -> Result<Option<TokenRow>, StoreError> {
         let preconditions = RequestPreconditions::columns("coalesce($2::text, t.tenant_name)");
         let client = self.client().await?;
@@ -113,9 +110,6 @@ impl Store {
     }
 
     /// Stores a token and deletes the user's expired tokens. Returns the new token in API format.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn token_create(
         &self,
         account: &WritableAccount,
@@ -185,9 +179,6 @@ impl Store {
     }
 
     /// Updates the time at which a token was last used.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn token_used(&self, id: &TokenId) -> Result<(), StoreError> {
         let client = self.writer(&Bookkeeping).await?;
         client
@@ -198,9 +189,6 @@ impl Store {
 
     /// Returns the active execution whose token has this hash, for a request in `tenant`. The token of a killed
     /// operation stays valid while its process ends, so that it can store its runtime properties.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn execution_token_find(
         &self,
         hash: &str,

@@ -202,9 +202,6 @@ impl Store {
     }
 
     /// Returns the blueprints that a deployment had before its updates, and that still exist.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn former_blueprints(&self, deployment_row: i64) -> Result<Vec<String>, StoreError> {
         // A blueprint that is younger than the update only has the same ID, and may be another user's.
         let sql = "SELECT DISTINCT b.id FROM deployment_updates u JOIN deployments d ON d.row_id = u.deployment_row_id
@@ -218,9 +215,6 @@ impl Store {
     }
 
     /// Returns the update that an execution performs, if any.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn update_for_execution(&self, claim: &ClaimedExecution) -> Result<Option<StoredUpdate>, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT id, CASE WHEN state <> 'updating' THEN difference END AS difference FROM deployment_updates

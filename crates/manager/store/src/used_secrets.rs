@@ -201,9 +201,6 @@ impl Store {
     }
 
     /// Returns the summary of each subject's mask, in order, or `None` for a subject that does not exist.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn mask_summaries(
         &self,
         subjects: &[MaskSubject],
@@ -230,9 +227,6 @@ impl Store {
     }
 
     /// Returns the fingerprint of a set of values. The values follow, unless they exceed `max_bytes`.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn mask_values(
         &self,
         source: MaskSource<'_>,
@@ -268,9 +262,6 @@ impl Store {
     }
 
     /// Records that a value reaches a deployment. For an execution, `for_execution` is the value encrypted for it.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn used_secret_add(
         &self,
         subject: &MaskSubject,
@@ -312,9 +303,6 @@ impl Store {
     }
 
     /// Returns whether an output or a capability of a deployment's blueprint names a secret in a call of `get_secret`.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn blueprint_publishes(&self, deployment_row: i64, key: &str) -> Result<bool, StoreError> {
         // The argument is the key, or a list that begins with it. In lax mode, `[0]` accepts both.
         let sql = "SELECT FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id
@@ -325,9 +313,6 @@ impl Store {
     }
 
     /// Returns the stored values of a deployment that may contain unrecorded secrets.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn values_with_secrets(&self, subject: &MaskSubject) -> Result<Vec<Value>, StoreError> {
         let sql = format!(
             "SELECT v.value FROM {SUBJECTS}, LATERAL (SELECT inputs AS value FROM deployments WHERE row_id = t.row_id
@@ -342,9 +327,6 @@ impl Store {
     }
 
     /// Notes that all values in a deployment are recorded. It skips a deployment that a request is changing.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn used_secrets_complete(&self, subject: &MaskSubject) -> Result<(), StoreError> {
         let sql = format!(
             "UPDATE deployments SET has_complete_mask = true WHERE row_id = (SELECT row_id FROM deployments

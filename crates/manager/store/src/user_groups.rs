@@ -55,9 +55,6 @@ impl Store {
 
     /// Maps a group to a group of the OpenID Connect provider, or to none. If that changes the mapping, the provider's
     /// users leave the group until they log in again.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn user_group_map(
         &self,
         cluster: &WritableCluster,

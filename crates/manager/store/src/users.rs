@@ -90,9 +90,6 @@ pub(crate) fn user_from_row(row: &tokio_postgres::Row) -> UserRow {
 
 impl Store {
     /// Returns the user with this name, ignoring case.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn user_find(&self, username: &Username) -> Result<Option<UserRow>, StoreError> {
         let client = self.client().await?;
         let sql = format!("SELECT {USER_COLUMNS} FROM users u WHERE lower(u.username) = lower($1)");
@@ -101,9 +98,6 @@ impl Store {
     }
 
     /// Like [`Self::user_find`], and also returns the preconditions for a request in `tenant`.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn user_find_for_request(
         &self,
         username: &Username,
@@ -116,9 +110,6 @@ impl Store {
     }
 
     /// Creates the initial administrator, user 0, unless it exists.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn admin_bootstrap(&self, password_hash: &str) -> Result<(), StoreError> {
         let client = self.writer(&Bookkeeping).await?;
         let sql = "WITH created AS (
@@ -130,9 +121,6 @@ impl Store {
     }
 
     /// Returns the users who have a role in a tenant, directly or through a group.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn tenant_users(&self, tenant: &TenantName) -> Result<Vec<UserRow>, StoreError> {
         let sql = format!(
             "SELECT {USER_COLUMNS} FROM users u WHERE u.id IN (SELECT user_id FROM tenant_roles WHERE tenant_name = $1)"
@@ -206,9 +194,6 @@ impl Store {
     }
 
     /// Activates or deactivates a user. Returns whether the state changed.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn user_activate(&self, cluster: &WritableCluster, id: i32, active: bool) -> Result<bool, StoreError> {
         let client = self.writer(cluster).await?;
         // An administrator's decision replaces a suspension, which would end when the person returns to the directory.

@@ -33,9 +33,6 @@ pub enum AttemptResult {
 impl Store {
     /// Claims the oldest pending delivery of one webhook, or of each, if it is due. Unless its result is stored, it is
     /// due again after `lease`. A held cluster delivers nothing.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn deliveries_claim(
         &self,
         webhook: Option<i64>,
@@ -65,9 +62,6 @@ impl Store {
     }
 
     /// Stores the result of an attempt. A failure is ignored if a later attempt has begun.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn delivery_finish(&self, delivery: &ClaimedDelivery, result: &AttemptResult) -> Result<(), StoreError> {
         let (state, error, delay) = match result {
             AttemptResult::Delivered => ("delivered", None, Duration::ZERO),
@@ -94,9 +88,6 @@ impl Store {
     }
 
     /// Gives up the deliveries that a failing receiver has held back for three days, and shortens the logs.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn deliveries_expire(&self) -> Result<(), StoreError> {
         let client = self.writer(&Bookkeeping).await?;
         // After a long outage of the cluster, each webhook gets an attempt before anything expires.

@@ -98,9 +98,6 @@ impl Store {
     }
 
     /// Returns a webhook with its encrypted settings, if it exists.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn webhook_find(
         &self,
         tenant: &TenantName,
@@ -130,9 +127,6 @@ impl Store {
     }
 
     /// Returns the newest deliveries of a webhook, newest first.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn webhook_log(
         &self,
         tenant: &TenantName,

@@ -114,9 +114,6 @@ pub struct WorkStatistics {
 
 impl Store {
     /// Returns the figures of all tenants together.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn work_statistics(&self, cache: &mut HostCache<HostCounts>) -> Result<WorkStatistics, StoreError> {
         let statuses: Vec<&str> = HealthStatus::ALL.iter().map(HealthStatus::as_str).collect();
         let row = self.client().await?.read_one(&STATISTICS_SQL, &[&statuses]).await?;
@@ -136,9 +133,6 @@ impl Store {
     }
 
     /// Replaces the results of single executions with their sums.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn execution_results_merge(&self) -> Result<(), StoreError> {
         let sql = "WITH removed AS (DELETE FROM health.execution_results
                 WHERE EXISTS (SELECT FROM health.execution_results WHERE NOT is_merged) RETURNING *)

@@ -146,9 +146,6 @@ impl Store {
     }
 
     /// Takes another manager's offer for this node's worker, under a new token. Returns false if it must not run.
-    ///
-    /// # Errors
-    /// When the database cannot be written.
     pub async fn lease_take(&self, offer_hash: &str, token_hash: &str, incarnation: &str) -> Result<bool, StoreError> {
         let sql = format!(
             "UPDATE remote_tasks t SET taken_by = $3, token_hash = $2, renewals = coalesce(renewals + 1, 0)
@@ -163,9 +160,6 @@ impl Store {
     }
 
     /// Deletes a task whose operation has not started, so that the owner decides again where it runs.
-    ///
-    /// # Errors
-    /// When the database cannot be written.
     pub async fn lease_abandon(&self, token_hash: &str) -> Result<(), StoreError> {
         let sql = "WITH released AS (DELETE FROM directories.leases WHERE token_hash = $1)
             DELETE FROM remote_tasks WHERE token_hash = $1";
@@ -178,9 +172,6 @@ impl Store {
 
     /// Renews the leases of the tasks that may continue, and returns their token hashes. Cancelled tasks keep only
     /// their leases on the directories.
-    ///
-    /// # Errors
-    /// When the database cannot be written.
     pub async fn leases_renew(&self, token_hashes: &[String]) -> Result<Vec<String>, StoreError> {
         // The columns of the result lock the tasks before the leases.
         let sql = format!(
@@ -200,9 +191,6 @@ impl Store {
 
     /// Closes with `reply` the tasks that a killed manager has not given to its worker, and notifies the other
     /// managers of its exit. The worker has the tasks with the token hashes `held`, and must accept no others.
-    ///
-    /// # Errors
-    /// When the database cannot be written.
     pub async fn leases_return(
         &self,
         node: &str,
@@ -230,9 +218,6 @@ impl Store {
     }
 
     /// Ends the leases without a task that a killed manager has left. Their processes must have exited.
-    ///
-    /// # Errors
-    /// When the database cannot be written.
     pub async fn taskless_leases_return(&self, incarnation: &str) -> Result<(), StoreError> {
         let sql = "SELECT deployment, token_hash FROM directories.leases WHERE starts_with(token_hash, $1 || '/')";
         let rows = self.client().await?.read(sql, &[&incarnation]).await?;

@@ -26,9 +26,6 @@ pub(crate) fn children(directory: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Lists the quarantined copies below the root of the operations' directories.
-///
-/// # Errors
-/// Fails on a file system error.
 pub fn quarantined_copies(root: &Path) -> io::Result<Vec<PathBuf>> {
     let mut level = vec![root.join(ROOT)];
     for _ in 0..ENTRY_DEPTH {

@@ -51,9 +51,6 @@ pub(crate) fn initialize(directories: &Directories) -> io::Result<()> {
 /// A cluster that loses its Raft entries together with its database writes keeps its lineage, so only the node that
 /// has the lost entries can know that its copies may be newer. `loss` is a file name that identifies the incident, and
 /// a second call with the same name does nothing.
-///
-/// # Errors
-/// Fails on a file system error.
 pub fn require_comparison(directories: &Directories, loss: &str) -> io::Result<()> {
     initialize(directories)?;
     let marker = directories.root().join(ROOT).join(format!("marked-for-{loss}"));
@@ -67,9 +64,6 @@ pub fn require_comparison(directories: &Directories, loss: &str) -> io::Result<(
 }
 
 /// Lists the directories below the operations' `root` that may have changes which no commit has stored.
-///
-/// # Errors
-/// Fails on a file system error.
 pub fn uncommitted_copies(root: &Path) -> io::Result<Vec<PathBuf>> {
     let mut copies = Vec::new();
     for name in Directories::list_in(root, Area::Work)? {

@@ -241,9 +241,6 @@ pub(crate) fn workdirs(
 }
 
 /// Returns `TENANT/ID` for each deployment that has a working directory on this node.
-///
-/// # Errors
-/// Fails on a file system error.
 pub fn local_deployments(config: &NodeConfig) -> Result<Vec<String>> {
     let listed = Directories::list_in(&config.data_dir.join(OPERATIONS), conclave_operations::Area::Work);
     let mut names = listed.context("list the working directories")?;
@@ -255,9 +252,6 @@ pub fn local_deployments(config: &NodeConfig) -> Result<Vec<String>> {
 }
 
 /// Returns the absolute paths of this node's quarantined working directories.
-///
-/// # Errors
-/// Fails on a file system error.
 pub fn quarantined_directories(config: &NodeConfig) -> Result<Vec<std::path::PathBuf>> {
     let root = std::path::absolute(config.data_dir.join(OPERATIONS))?;
     conclave_workdirs::quarantined_copies(&root).context("list the quarantined working directories")

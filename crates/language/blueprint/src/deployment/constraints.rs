@@ -25,9 +25,6 @@ pub trait EntitySearch {
 
     /// Returns whether `value` identifies an entity of type `type_name` that satisfies `constraints`, which are pairs
     /// of operator and argument. `input` is the name of the input or parameter that has the value.
-    ///
-    /// # Errors
-    /// If the store fails.
     fn entity_exists(
         &self,
         input: &str,

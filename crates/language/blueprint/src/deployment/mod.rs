@@ -35,9 +35,6 @@ pub struct DeploymentRequest {
 /// values.
 pub trait ManagerLookup {
     /// Returns whether the secret exists, or `None` if secrets are not supported.
-    ///
-    /// # Errors
-    /// If the store fails.
     fn has_secret(&self, name: &str) -> Result<Option<bool>, BlueprintError>;
 
     /// Returns the search that validates inputs of ID types, or `None` if searching is not supported.

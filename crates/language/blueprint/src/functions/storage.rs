@@ -40,9 +40,6 @@ pub trait Storage {
     }
 
     /// Returns the value of an input.
-    ///
-    /// # Errors
-    /// If the store fails.
     fn input(&self, name: &str) -> Result<Option<Value>, BlueprintError>;
 
     /// Returns a node.
@@ -52,9 +49,6 @@ pub trait Storage {
     fn node(&self, id: &str) -> Result<Arc<StoredNode>, BlueprintError>;
 
     /// Returns the instances of a node, ordered by index. The list is empty if the node does not exist.
-    ///
-    /// # Errors
-    /// If the store fails.
     fn instances_of(&self, node: &str) -> Result<Vec<Arc<StoredInstance>>, BlueprintError>;
 
     /// Returns a node instance.
@@ -73,9 +67,6 @@ pub trait Storage {
     }
 
     /// Returns a secret, or `None` if it does not exist.
-    ///
-    /// # Errors
-    /// If the store fails.
     fn secret(&self, name: &str) -> Result<Option<Text>, BlueprintError>;
 
     /// Returns whether the text of a secret is the JSON of its value, and not the value itself.
@@ -149,9 +140,6 @@ pub trait Storage {
     }
 
     /// Returns the ID and name of each deployment that uses this one.
-    ///
-    /// # Errors
-    /// If the store fails.
     fn consumers(&self) -> Result<Vec<(Text, Text)>, BlueprintError> {
         Ok(Vec::new())
     }

@@ -172,9 +172,6 @@ impl DeploymentData {
     }
 
     /// Returns the data of a deployment that exists.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn stored(
         store: &Store,
         secrets: &Secrets,
@@ -360,9 +357,6 @@ impl DeploymentData {
     }
 
     /// Returns the current values of a section, by name. An entry that cannot be evaluated holds its error message.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn section(&self, section: Section) -> Result<Map<String, Value>, DataError> {
         let declared = map(match section {
             Section::Outputs => &self.facts.outputs,

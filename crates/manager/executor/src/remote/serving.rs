@@ -15,9 +15,6 @@ use crate::handle::Executor;
 
 impl Executor {
     /// Ends the leases that a killed manager has left unused, and lets its executions be taken over sooner.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn serve_manager_exit(&self, report: &ManagerExitReport) -> Result<(), StoreError> {
         let store = self.store();
         let held: Vec<String> = report.tokens.iter().map(|token| secret_hash(token)).collect();

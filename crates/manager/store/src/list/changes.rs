@@ -54,9 +54,6 @@ impl TrackedList {
 impl Store {
     /// Returns the range of positions after which all changes are available. Changes keep being recorded for 15 minutes
     /// after the last call.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn changes_follow(&self) -> Result<RangeInclusive<i64>, StoreError> {
         let feed = self
             .client()
@@ -68,9 +65,6 @@ impl Store {
 
     /// Returns the current position of the feed. It first waits for the writing transactions of this database, because
     /// they may not have recorded their changes.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be written.
     pub async fn changes_begin(&self) -> Result<i64, StoreError> {
         self.changes_follow().await?;
         let sql = "SELECT array_agg(backend_xid::text) AS running FROM pg_stat_activity
@@ -89,9 +83,6 @@ impl Store {
 
     /// Returns the changes in a range of positions that are visible in `scope`, each with the current state of its
     /// object. For a deleted object, only the deletion is returned.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn changes(
         &self,
         kind: TrackedList,

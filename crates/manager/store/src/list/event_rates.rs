@@ -8,9 +8,6 @@ use crate::{Store, StoreError};
 
 impl Store {
     /// Counts the events that match a query in each of the last 60 minutes, oldest first.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn event_rates(&self, query: &ListQuery) -> Result<Vec<EventRate>, StoreError> {
         let mut conditions = conditions(Resource::EVENTS, query)?;
         let in_minute = "reported_timestamp >= minute AND reported_timestamp < minute + interval '1 minute'";

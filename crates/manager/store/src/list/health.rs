@@ -38,9 +38,6 @@ fn decode_facts(row: &Row) -> Result<HealthFacts, StoreError> {
 
 impl Store {
     /// Returns the facts of those of the deployments that exist in the scope.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read.
     pub async fn health_facts(&self, scope: &TenantScope, row_ids: &[i64]) -> Result<Vec<HealthFacts>, StoreError> {
         let mut conditions = conditions(Resource::DEPLOYMENTS, &ListQuery::all(scope.clone()))?;
         let row_ids = conditions.bind(row_ids.to_vec());

@@ -50,9 +50,6 @@ pub(super) fn check_quota(storage: &Storage, quota: Quota, changes: &[Change], [
 
 impl ResourceTree {
     /// Returns whether a path belongs to no existing deployment, so that its files have no tree to commit to.
-    ///
-    /// # Errors
-    /// Fails if the database is unavailable.
     pub async fn is_before_deployment(&self, path: &FilePath) -> Result<bool> {
         Ok(self.locate(path).await?.is_none())
     }

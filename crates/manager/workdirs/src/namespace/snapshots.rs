@@ -94,9 +94,6 @@ impl ResourceTree {
     }
 
     /// Returns the directories that belong to a dump.
-    ///
-    /// # Errors
-    /// Fails if the database is unavailable.
     pub async fn dumped(&self, dump: &DumpReader) -> Result<DumpedDirectories> {
         let heads = dump.directory_heads().await.map_err(database_error)?;
         self.storage
