@@ -100,7 +100,7 @@ impl BackupRepository {
         }
     }
 
-    /// Returns the target's ID, or `None` if the target is not set up or was last used by release 3 or earlier.
+    /// Returns the target's ID, or `None` if the target is not set up or was last used by version 0.3 or earlier.
     pub fn id(&self) -> Option<&str> {
         self.id.as_deref()
     }

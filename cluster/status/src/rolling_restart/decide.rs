@@ -102,7 +102,7 @@ impl RollingRestart {
                 }
             });
         }
-        // Release 3 does not count custom workflows, so each of its executions may be one.
+        // Version 0.3 does not count custom workflows, so each of its executions may be one.
         let has_custom_workflows = work.custom_workflows.unwrap_or(work.running) > 0;
         let is_waiting = has_custom_workflows || is_drained;
         let can_take_work = |other: &NodeStatus| other.id != node.id && !view.drained.contains(&other.id);

@@ -37,7 +37,7 @@ pub struct IdentityRow {
 pub enum DatabaseIdentity {
     /// No cluster has used the database.
     Empty,
-    /// Only release 4 or an earlier one has used the database.
+    /// Only version 0.4 or an earlier one has used the database.
     Unmarked,
     Marked(IdentityRow),
 }

@@ -226,7 +226,7 @@ async fn run_until(client: &mut Client, release: &SchemaRelease, target: Target)
     report.map(drop).map_err(|error| migration_error(&error))
 }
 
-/// Returns 0 for a database that is empty, or that release 3 or earlier has last migrated.
+/// Returns 0 for a database that is empty, or that version 0.3 or earlier has last migrated.
 pub(crate) async fn finalized_version(client: &Client) -> Result<u32, tokio_postgres::Error> {
     upgrade_state(client, "SELECT finalized FROM upgrades.state").await
 }

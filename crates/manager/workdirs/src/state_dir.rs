@@ -15,10 +15,10 @@ const ROOT: &str = "sync";
 /// Marks a working directory that an earlier release created, and whose files have not been committed yet.
 const LEGACY: &str = "legacy";
 /// A marker file that exists while operations run, and remains if they end without a commit. It holds the
-/// generation at their start, after this prefix. Release 3 wrote no prefix, and its markers count as generation 0.
+/// generation at their start, after this prefix. Version 0.3 wrote no prefix, and its markers count as generation 0.
 const UNCOMMITTED: &str = "uncommitted";
 const GENERATION_PREFIX: &str = "generation ";
-/// Marks a directory with uncommitted files of release 3, from its first use in this release until they are stored.
+/// Marks a directory with uncommitted files of version 0.3, from its first use in this release until they are stored.
 const ADOPTING: &str = "adopting";
 /// A file with the lineage of the database that the copy was last compared with. A missing file means nil.
 const LINEAGE: &str = "lineage";
@@ -90,7 +90,7 @@ impl StateDir {
         Ok(paths)
     }
 
-    /// Returns whether release 3 has left files uncommitted, as it did with those that exceeded its quota.
+    /// Returns whether version 0.3 has left files uncommitted, as it did with those that exceeded its quota.
     pub(crate) fn has_release_3_leftovers(&self) -> bool {
         let marker = std::fs::read_to_string(self.0.join(UNCOMMITTED));
         marker.is_ok_and(|text| text.parse::<u64>().is_ok() || self.0.join(ADOPTING).exists())

@@ -44,7 +44,7 @@ async fn pause(data_dir: &Path, deployment_number: i64) -> io::Result<Vec<Connec
             }
             opened => opened?,
         };
-        // A worker of release 3 rejects the request.
+        // A worker of version 0.3 rejects the request.
         if let (FromWorker::Paused, _) = connection.reader.receive().await? {
             connections.push(connection);
         }

@@ -30,7 +30,7 @@ pub struct TaskInfo {
     pub deployment: String,
     /// Distinguishes the deployment from deleted ones with the same ID.
     pub deployment_number: i64,
-    /// Absent for an operation that release 3 started, which has no lease on its directories yet.
+    /// Absent for an operation that version 0.3 started, which has no lease on its directories yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directories: Option<DirectoryUse>,
 }

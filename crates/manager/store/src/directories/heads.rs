@@ -189,7 +189,7 @@ impl Store {
 }
 
 impl RecoveredStore {
-    /// Returns the heads of all deployments. A database of release 3 or earlier has none.
+    /// Returns the heads of all deployments. A database of version 0.3 or earlier has none.
     pub async fn directory_heads(&self) -> Result<Vec<DirectoryHead>, StoreError> {
         let rows = or_empty(self.0.query(SELECT_HEADS, &[&""]).await)?;
         Ok(rows.iter().map(head).collect())

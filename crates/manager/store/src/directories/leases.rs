@@ -19,7 +19,7 @@ pub(super) const RELEASE: &str = "WITH released AS (
     WHERE v.version = h.version AND v.is_checkpoint";
 
 /// Selects the state of execution `$2`, with one row for each lease on deployment `$1` except `$3`. A worker that
-/// reaches only managers of release 3 renews only its task, so both counters are added.
+/// reaches only managers of version 0.3 renews only its task, so both counters are added.
 const SELECT_LEASES: &str = concat!(
     "SELECT e.is_forced, e.status NOT IN ",
     ended!(),
@@ -156,7 +156,7 @@ impl Store {
         Ok(true)
     }
 
-    /// Gives a lease to the open task of an operation that release 3 started.
+    /// Gives a lease to the open task of an operation that version 0.3 started.
     pub async fn directory_adopt(&self, token_hash: &str) -> Result<(), StoreError> {
         let sql = "INSERT INTO directories.leases (token_hash, deployment, execution_id, node)
             SELECT t.token_hash, e.deployment_row_id, e.id, t.worker

@@ -117,7 +117,7 @@ fn is_patch(path: &Path) -> io::Result<bool> {
 /// Returns the approximate disk space of the working copy with this state directory, as of its last synchronization.
 pub fn recorded_usage(state_dir: &Path) -> u64 {
     let text = std::fs::read_to_string(state_dir.join(USAGE_FILE));
-    // The copies of release 3 have no such file.
+    // The copies of version 0.3 have no such file.
     let from_baseline = || load(&state_dir.join(FILE), Baseline::decode).map_or(0, |baseline| baseline.bytes());
     text.ok()
         .and_then(|text| text.parse().ok())

@@ -1,4 +1,4 @@
-//! Refuses snapshots during an upgrade from release 3 or earlier.
+//! Refuses snapshots during an upgrade from version 0.3 or earlier.
 
 use conclave_store::StoreError;
 use conclave_types::Feature;

@@ -1,4 +1,4 @@
-//! The job that migrates the directories of release 3, and collects garbage whenever that is due.
+//! The job that migrates the directories of version 0.3, and collects garbage whenever that is due.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Migrates the directories that release 3 keeps in the Raft manifest.
+//! Migrates the directories that version 0.3 keeps in the Raft manifest.
 //!
 //! Until every node is upgraded, the manifest is a mirror: each use of a deployment's head first merges the manifest's
 //! changes into the tree, and then writes the tree's changes to the manifest. Afterwards the manifest's copy is merged
@@ -204,7 +204,7 @@ impl Storage {
         self.query(|| self.store.directory_commit(&commit)).map(drop)
     }
 
-    /// Writes changes to the manifest as release 3 does: with a compare-and-set on the deployment's fence entry.
+    /// Writes changes to the manifest as version 0.3 does: with a compare-and-set on the deployment's fence entry.
     /// Returns false if another writer came first.
     fn export(&self, key: &DeploymentKey, manifest: &Manifest, changes: Vec<Change>) -> Result<bool> {
         let expected = |path: &FilePath| {

@@ -50,7 +50,7 @@ pub(crate) struct DeploymentKey {
 /// One of a deployment's two directories.
 #[derive(Debug, Clone)]
 pub(crate) struct Mount {
-    /// The path under which clients see the directory. Release 3 stores it there in the manifest.
+    /// The path under which clients see the directory. Version 0.3 stores it there in the manifest.
     pub(crate) public: FilePath,
     pub(crate) in_tree: FilePath,
 }
@@ -89,7 +89,7 @@ pub(crate) struct Storage {
     pub(crate) store: Store,
     pub(crate) files: FileSync,
     pub(crate) node: Arc<str>,
-    /// Whether this node's manifest has the last change that a node of release 3 has made.
+    /// Whether this node's manifest has the last change that a node of version 0.3 has made.
     has_final_manifest: Arc<AtomicBool>,
     verified_rows: Arc<check::VerifiedRows>,
     threads: Arc<Semaphore>,

@@ -21,7 +21,7 @@ pub(crate) struct StoredDirectories {
 }
 
 impl Storage {
-    /// Returns the head of a deployment as `node` sees it, with every change that release 3 has made.
+    /// Returns the head of a deployment as `node` sees it, with every change that version 0.3 has made.
     pub(crate) fn find_head(&self, node: &str, tenant: &str, id: &str) -> Result<Option<DirectoryHead>> {
         let tenant = &tenant.into();
         let id = &id.into();
@@ -97,7 +97,7 @@ impl Repository for StoredDirectories {
             Purpose::Result(reply) => Some(reply.as_str()),
             Purpose::Checkpoint | Purpose::Final => None,
         };
-        // A node of release 3 must find the files in the manifest before it sees the result.
+        // A node of version 0.3 must find the files in the manifest before it sees the result.
         let is_mirrored = storage.may_be_mirrored();
         let commit = DirectoryCommit {
             deployment: self.key.number,
