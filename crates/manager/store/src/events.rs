@@ -21,6 +21,8 @@ pub(crate) const EVENT_ROWS: &str = "(SELECT unnest($1::uuid[]), unnest($2::uuid
     unnest($4::timestamptz[]), unnest($5::text[]), unnest($6::text[]), unnest($7::text[]), unnest($8::text[]),
     unnest($9::text[]), unnest($10::text[]), unnest($11::text[]), unnest($12::text[]), unnest($13::text[]),
     unnest($14::jsonb[]), unnest($15::text[]), unnest($16::text[]))";
+/// The number of parameters in [`EVENT_ROWS`].
+pub(crate) const EVENT_PARAMETERS: usize = 16;
 /// Clause that skips duplicates. It costs a lookup per record, so callers that can retry omit it on the first attempt.
 pub(crate) const SKIP_DUPLICATES: &str = "ON CONFLICT (message_id) DO NOTHING";
 

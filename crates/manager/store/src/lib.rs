@@ -67,6 +67,7 @@ mod logins;
 mod maintenance;
 mod masked;
 mod modifications;
+mod named_parameters;
 mod node_instances;
 mod pending_work;
 mod plugin_graphs;

@@ -16,10 +16,11 @@ use uuid::Uuid;
 
 use crate::connection::Transaction;
 use crate::directories::IS_HOLDING_CLAIM;
-use crate::events::{EVENT_COLUMNS, EVENT_ROWS, EventColumns, SKIP_DUPLICATES};
+use crate::events::{EVENT_COLUMNS, EVENT_PARAMETERS, EVENT_ROWS, EventColumns, SKIP_DUPLICATES};
 use crate::execution_groups::lock_execution_group;
 use crate::execution_ownership::end_execution;
 use crate::graphs::{insert_graph, insert_operations, store_check_result};
+use crate::named_parameters::{named_parameters, number_parameters};
 use crate::updates::PENDING_CHANGES;
 use crate::worker_leases::{LeaseColumns, granted_leases};
 use crate::{
@@ -95,16 +96,17 @@ static REPEATABLE_STEP: LazyLock<String> = LazyLock::new(|| step_statement(SKIP_
 /// Returns the statement for [`StepColumns`]. Every part depends on `owned`, which is the fence. The columns of the
 /// result run the parts in the lock order. An instance that has started loses its obsolete check results.
 fn step_statement(on_duplicate_event: &str) -> String {
-    format!(
+    let sql = format!(
         "WITH owned AS MATERIALIZED (
             SELECT id, tenant_name, deployment_row_id, status, owner, owner_epoch FROM executions
-            WHERE id = $17 AND owner_epoch = $18 FOR NO KEY UPDATE),
+            WHERE id = $execution AND owner_epoch = $owner_epoch FOR NO KEY UPDATE),
         ended_tasks AS MATERIALIZED (
-            SELECT FROM remote_tasks WHERE token_hash = ANY($26) ORDER BY id FOR NO KEY UPDATE),
+            SELECT FROM remote_tasks WHERE token_hash = ANY($ended_leases) ORDER BY id FOR NO KEY UPDATE),
         created AS (
             INSERT INTO remote_tasks AS t (id, execution_id, worker, task, is_resumed, token_hash, taken_by, renewals)
             SELECT n.id, owned.id, n.worker, n.task, n.is_resumed, n.token_hash, n.taken_by, 0
-            FROM owned, unnest($27::uuid[], $28::text[], $29::jsonb[], $30::boolean[], $31::text[], $32::text[])
+            FROM owned, unnest($lease_ids::uuid[], $lease_workers::text[], $lease_tasks::jsonb[],
+                $lease_is_resumed::boolean[], $lease_token_hashes::text[], $lease_incarnations::text[])
                 AS n (id, worker, task, is_resumed, token_hash, taken_by)
             ORDER BY n.id
             ON CONFLICT (id) DO UPDATE SET renewals = t.renewals + 1
@@ -112,7 +114,7 @@ fn step_statement(on_duplicate_event: &str) -> String {
             RETURNING token_hash, worker),
         released AS (
             DELETE FROM directories.leases WHERE EXISTS (SELECT FROM owned) AND token_hash = ANY(ARRAY(
-                SELECT token_hash FROM directories.leases WHERE token_hash = ANY($26) ORDER BY 1 FOR UPDATE))
+                SELECT token_hash FROM directories.leases WHERE token_hash = ANY($ended_leases) ORDER BY 1 FOR UPDATE))
             RETURNING deployment),
         joined AS (
             INSERT INTO directories.leases AS l (deployment, execution_id, token_hash, node)
@@ -122,20 +124,21 @@ fn step_statement(on_duplicate_event: &str) -> String {
             ON CONFLICT (token_hash) DO UPDATE SET renewals = l.renewals + 1 RETURNING token_hash),
         changed AS (
             UPDATE operations o SET state = r.state, result = r.result, error = r.error,
-                claim_epoch = CASE WHEN r.state = 'started' THEN $18 ELSE o.claim_epoch END,
+                claim_epoch = CASE WHEN r.state = 'started' THEN $owner_epoch ELSE o.claim_epoch END,
                 manager_name = CASE WHEN r.state = 'started' THEN (SELECT owner FROM owned) ELSE o.manager_name END,
                 started_at = CASE WHEN r.state = 'started' THEN now() ELSE o.started_at END,
                 ended_at = CASE WHEN r.state IN ('succeeded', 'failed', 'rescheduled') THEN now() END
-            FROM unnest($20::uuid[], $21::text[], $22::jsonb[], $23::jsonb[]) AS r (id, state, result, error)
+            FROM unnest($operations::uuid[], $operation_states::text[], $results::jsonb[], $errors::jsonb[])
+                AS r (id, state, result, error)
             WHERE EXISTS (SELECT FROM owned) AND o.id = r.id
-                AND (o.state <> r.state OR r.state = 'started' AND o.claim_epoch IS DISTINCT FROM $18)
+                AND (o.state <> r.state OR r.state = 'started' AND o.claim_epoch IS DISTINCT FROM $owner_epoch)
             RETURNING o.type, o.state),
         finished AS (
             SELECT count(*) FROM changed WHERE type = 'RemoteWorkflowTask' AND state IN ('succeeded', 'failed')),
         counted AS (
             UPDATE executions SET finished_operations = finished_operations + finished.count,
-                total_operations = total_operations + $19::bigint
-            FROM finished WHERE id = (SELECT id FROM owned) AND finished.count + $19::bigint > 0),
+                total_operations = total_operations + $added_operations::bigint
+            FROM finished WHERE id = (SELECT id FROM owned) AND finished.count + $added_operations::bigint > 0),
         last_checkpoint AS (
             UPDATE directories.versions SET is_checkpoint = false WHERE is_checkpoint AND version = (
                 SELECT version FROM directories.heads WHERE deployment = (SELECT min(deployment) FROM released))),
@@ -146,7 +149,8 @@ fn step_statement(on_duplicate_event: &str) -> String {
                     pending_install}}'::text[]
                 WHEN 'deleted' THEN i.system_properties - {PENDING_CHANGES}
                 ELSE i.system_properties END
-            FROM unnest($24::text[], $25::text[]) AS r (id, state)
+            FROM unnest($instances::text[], $instance_states::text[]) AS r (id, state)
+            -- The concatenation keeps the planner from scanning all instances of the tenant instead of using the IDs.
             WHERE i.tenant_name || '' = (SELECT tenant_name FROM owned) AND i.id = r.id),
         logged AS (
             INSERT INTO events (tenant_name, {EVENT_COLUMNS})
@@ -156,7 +160,8 @@ fn step_statement(on_duplicate_event: &str) -> String {
             (SELECT count(*) FROM released), ARRAY(SELECT token_hash FROM joined) AS joined,
             (SELECT count FROM finished)
         FROM owned"
-    )
+    );
+    number_parameters(&sql, EVENT_PARAMETERS + 1, StepColumns::NAMES)
 }
 
 /// The parameters of a step's statement.
@@ -199,23 +204,28 @@ impl<'a> StepColumns<'a> {
         }
     }
 
-    /// Returns the events as `$1` to `$16`, and the new leases as `$27` to `$32`.
+    named_parameters! { self =>
+        execution: self.claim.id.0,
+        owner_epoch: self.claim.owner_epoch,
+        added_operations: self.added_operations,
+        operations: self.operations,
+        operation_states: self.operation_states,
+        results: self.results,
+        errors: self.errors,
+        instances: self.instances,
+        instance_states: self.instance_states,
+        ended_leases: self.ended_leases,
+        lease_ids: self.new_leases.ids,
+        lease_workers: self.new_leases.workers,
+        lease_tasks: self.new_leases.tasks,
+        lease_is_resumed: self.new_leases.resumed,
+        lease_token_hashes: self.new_leases.token_hashes,
+        lease_incarnations: self.new_leases.incarnations,
+    }
+
+    /// The events come first, because they share their numbered parameters with the log writer's statement.
     fn parameters(&self) -> Vec<&(dyn ToSql + Sync)> {
-        let mut parameters = self.events.parameters();
-        parameters.extend_from_slice(&[
-            &self.claim.id.0,
-            &self.claim.owner_epoch,
-            &self.added_operations,
-            &self.operations,
-            &self.operation_states,
-            &self.results,
-            &self.errors,
-            &self.instances,
-            &self.instance_states,
-            &self.ended_leases,
-        ]);
-        parameters.extend(self.new_leases.parameters());
-        parameters
+        [self.events.parameters(), self.named_values()].concat()
     }
 }
 

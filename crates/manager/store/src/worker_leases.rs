@@ -35,12 +35,12 @@ pub enum TaskLease {
 
 /// New leases as one array for each column.
 pub(crate) struct LeaseColumns<'a> {
-    ids: Vec<Uuid>,
-    workers: Vec<&'a str>,
-    tasks: Vec<&'a Value>,
-    resumed: Vec<bool>,
-    token_hashes: Vec<&'a str>,
-    incarnations: Vec<&'a str>,
+    pub(crate) ids: Vec<Uuid>,
+    pub(crate) workers: Vec<&'a str>,
+    pub(crate) tasks: Vec<&'a Value>,
+    pub(crate) resumed: Vec<bool>,
+    pub(crate) token_hashes: Vec<&'a str>,
+    pub(crate) incarnations: Vec<&'a str>,
 }
 
 impl<'a> LeaseColumns<'a> {
