@@ -98,7 +98,7 @@ impl Session {
     }
 
     /// Gives an early response to a request that the executor would fail because of deletion protection.
-    async fn reject_protected_uninstall(&self, request: &StartExecution) -> Result<()> {
+    pub(crate) async fn reject_protected_uninstall(&self, request: &StartExecution) -> Result<()> {
         if request.dry_run || !["uninstall", "reinstall"].contains(&request.workflow_id.as_str()) {
             return Ok(());
         }

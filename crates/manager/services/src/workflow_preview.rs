@@ -14,8 +14,10 @@ impl Session {
     pub async fn execution_preview(&self, request: StartExecution) -> Result<WorkflowPreview> {
         self.authorize_operation_inputs(&request.parameters)?;
         let id = &request.deployment_id;
+        let deployment = self.modifiable(id).await?;
+        self.reject_protected_uninstall(&request).await?;
         let start = StartExecutionRequest {
-            deployment: self.modifiable(id).await?,
+            deployment,
             workflow: request.workflow_id,
             parameters: request.parameters,
             creator: self.user_id(),
