@@ -1,5 +1,5 @@
 //! The objects of a Cloudify snapshot. Each type is decoded from either format, and serialized as the row that
-//! `store/src/record_import.sql` inserts. A value that decodes fits its column.
+//! `store/src/snapshots/record_import.sql` inserts. A value that decodes fits its column.
 //!
 //! A reference consists of a name and a field that ends in `_tenant`. A dump's foreign keys establish that tenant, and
 //! the importer fills it in for the JSON format.

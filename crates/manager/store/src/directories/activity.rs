@@ -1,6 +1,6 @@
 //! Counts the changes of directories, which decide how often a job may read all of them.
 
-use crate::authority::Bookkeeping;
+use crate::users::authority::Bookkeeping;
 use crate::{Store, StoreError};
 
 /// Counters that only a restore of the database lowers.

@@ -6,9 +6,9 @@ use serde_json::Value;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use crate::authority::Bookkeeping;
-use crate::recovered::{RecoveredStore, or_empty};
-use crate::remote_tasks::STORE_REPLY;
+use crate::executions::remote_tasks::STORE_REPLY;
+use crate::schema::recovered::{RecoveredStore, or_empty};
+use crate::users::authority::Bookkeeping;
 use crate::{DumpReader, Store, StoreError};
 
 const SELECT_HEADS: &str = "SELECT h.*, (last_commits ->> $1)::uuid AS last_commit, s.epoch

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::objects::read_batch;
-use crate::authority::Bookkeeping;
+use crate::users::authority::Bookkeeping;
 use crate::{Store, StoreError};
 
 /// A version of a deployment's directories that a later one has replaced.

@@ -4,8 +4,8 @@ use conclave_attempts::{Admission, Applicant, Holder, admit};
 use conclave_types::ExecutionId;
 use tokio_postgres::Row;
 
-use crate::authority::Bookkeeping;
 use crate::connection::Transaction;
+use crate::users::authority::Bookkeeping;
 use crate::{Store, StoreError};
 
 /// Ends the leases with the token hashes `$1`. An attempt without further changes leaves its last checkpoint as its

@@ -7,8 +7,8 @@ use serde_json::Value;
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 
-use crate::authority::Bookkeeping;
 use crate::connection::Connection;
+use crate::users::authority::Bookkeeping;
 use crate::{RecoveredStore, Store, StoreError};
 
 /// An object with either its content or its place in a pack.

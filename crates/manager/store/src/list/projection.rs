@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use crate::views::VIEWS;
+use crate::schema::views::VIEWS;
 
 static QUERIES: LazyLock<HashMap<&str, ViewQuery>> = LazyLock::new(|| {
     let parse = |(name, definition): &(&'static str, &str)| Some((*name, ViewQuery::parse(definition)?));

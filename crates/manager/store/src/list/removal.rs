@@ -4,8 +4,8 @@ use conclave_types::ExecutionId;
 use jiff::Timestamp;
 
 use super::{ListQuery, Resource, classify_query_error, conditions};
-use crate::execution_states::ENDED;
-use crate::retention::IS_UNREFERENCED;
+use crate::cluster::retention::IS_UNREFERENCED;
+use crate::executions::execution_states::ENDED;
 use crate::{Authority, Store, StoreError, WritableCluster, WritableScope};
 
 impl Store {

@@ -4,7 +4,7 @@ use conclave_model::*;
 use serde::de::DeserializeOwned;
 
 use crate::StoreError;
-use crate::access::VisibilitySource;
+use crate::users::access::VisibilitySource;
 
 /// A type of object that can be listed. View and column names come only from this type, never from a request.
 #[derive(Debug, Clone, Copy, Eq)]

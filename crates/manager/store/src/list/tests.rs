@@ -34,7 +34,7 @@ async fn empty_store(server: &TestPostgres) -> Store {
 
 async fn populated_store(server: &TestPostgres, rows: u32) -> Store {
     let store = empty_store(server).await;
-    let client = store.writer(&crate::authority::Bookkeeping).await.unwrap();
+    let client = store.writer(&crate::users::authority::Bookkeeping).await.unwrap();
     // Autovacuum would update the statistics in the middle of the test.
     for statement in ["ALTER SYSTEM SET autovacuum = off", "SELECT pg_reload_conf()"] {
         client.batch_execute(statement).await.unwrap();
@@ -59,7 +59,7 @@ async fn cost(store: &Store, resource: Resource, query: &ListQuery) -> (i64, Str
         .unwrap();
     assert!(!found.items.is_empty(), "{} {query:?}", resource.name());
     let (sql, conditions) = page_statement(resource, query, is_counted.then_some(found.total)).unwrap();
-    let client = store.writer(&crate::authority::Bookkeeping).await.unwrap();
+    let client = store.writer(&crate::users::authority::Bookkeeping).await.unwrap();
     let explain = format!("EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, FORMAT JSON) {sql}");
     let row = client.query_one(&explain, &conditions.parameters()).await.unwrap();
     let explained: Value = row.get(0);
@@ -124,7 +124,7 @@ async fn no_list_reads_all_of_a_hundred_thousand_rows() {
 async fn check_list_costs(rows: u32) {
     let server = TestPostgres::start().await;
     let store = populated_store(&server, rows).await;
-    let client = store.writer(&crate::authority::Bookkeeping).await.unwrap();
+    let client = store.writer(&crate::users::authority::Bookkeeping).await.unwrap();
     let row = client
         .query_one(
             "SELECT id::text, (SELECT id::text FROM tasks_graphs WHERE execution_id = e.id) FROM executions e
@@ -269,7 +269,7 @@ async fn check_list_costs(rows: u32) {
 /// Checks that selective filters are re-planned each time, because the costs above assume plans for the actual values.
 async fn level_filter_is_replanned_each_time(store: &Store) {
     // Holding this connection leaves the pool with only one.
-    let _other = store.writer(&crate::authority::Bookkeeping).await.unwrap();
+    let _other = store.writer(&crate::users::authority::Bookkeeping).await.unwrap();
     for (field, value, cached_statements) in [("level", "error", 0), ("node_instance_id", "rare", 1)] {
         store.pooled_client().await.unwrap().statement_cache.clear();
         let page = store
@@ -290,7 +290,7 @@ async fn level_filter_is_replanned_each_time(store: &Store) {
 }
 
 async fn trigram_index_is_not_used_for_equality(store: &Store) {
-    let mut client = store.writer(&crate::authority::Bookkeeping).await.unwrap();
+    let mut client = store.writer(&crate::users::authority::Bookkeeping).await.unwrap();
     let trial = client.transaction().await.unwrap();
     trial.batch_execute("DROP INDEX node_instances_id").await.unwrap();
     let plan = "EXPLAIN (FORMAT JSON) SELECT * FROM node_instances WHERE id = 'node7_777'";
@@ -303,7 +303,7 @@ async fn a_workflow_is_listed_once(store: &Store) {
         WHERE id IN ('dep77', 'dep78')";
     assert_eq!(
         store
-            .writer(&crate::authority::Bookkeeping)
+            .writer(&crate::users::authority::Bookkeeping)
             .await
             .unwrap()
             .execute(define, &[])
@@ -353,13 +353,13 @@ async fn objects_match_their_type(store: &Store, resource: Resource) {
 async fn every_view_has_one_definition_that_startup_restores() {
     let server = TestPostgres::start().await;
     let store = empty_store(&server).await;
-    let client = store.writer(&crate::authority::Bookkeeping).await.unwrap();
+    let client = store.writer(&crate::users::authority::Bookkeeping).await.unwrap();
     client.batch_execute("DROP VIEW api_users CASCADE").await.unwrap();
     store.migrate().await.unwrap();
     let sql = "SELECT viewname::text FROM pg_views WHERE schemaname = 'public'";
     let views = client.read(sql, &[]).await.unwrap();
     let views: BTreeSet<String> = views.iter().map(|row| row.get(0)).collect();
-    assert_eq!(views, crate::views::names());
+    assert_eq!(views, crate::schema::views::names());
 }
 
 async fn deployments_are_sorted_by_a_label(store: &Store) {
@@ -389,7 +389,7 @@ async fn a_small_tenant_does_not_read_the_events_of_others(store: &Store) {
 async fn event_pages_at_large_offsets_are_correct_and_cheap(store: &Store) {
     let changes = "DELETE FROM events WHERE message = 'line 7'; DELETE FROM deployments WHERE row_id = 3";
     store
-        .writer(&crate::authority::Bookkeeping)
+        .writer(&crate::users::authority::Bookkeeping)
         .await
         .unwrap()
         .batch_execute(changes)
@@ -423,7 +423,7 @@ async fn last_page_reports_exact_total(store: &Store) {
         .total;
     let more = "INSERT INTO blueprints (tenant_name, id, created_by, state) VALUES ('other', 'last', 7, 'uploaded')";
     store
-        .writer(&crate::authority::Bookkeeping)
+        .writer(&crate::users::authority::Bookkeeping)
         .await
         .unwrap()
         .batch_execute(more)
@@ -449,7 +449,7 @@ async fn last_page_of_large_execution_does_not_scan_later_events(store: &Store, 
     let analyze = "SET default_statistics_target = 400; ANALYZE events";
     let changes = format!("TRUNCATE events, event_counts; {large}; {analyze}; {later}");
     store
-        .writer(&crate::authority::Bookkeeping)
+        .writer(&crate::users::authority::Bookkeeping)
         .await
         .unwrap()
         .batch_execute(&changes)

@@ -8,8 +8,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::{Conditions, ListQuery, Resource, conditions};
-use crate::access::hidden_rows_sql;
 use crate::connection::Connection;
+use crate::users::access::hidden_rows_sql;
 use crate::{StoreError, TenantScope};
 
 /// A cached total is only used if at least this many objects follow the page, so that a client that pages through a

@@ -3,7 +3,7 @@
 
 use futures::future::BoxFuture;
 
-use crate::authority::Bookkeeping;
+use crate::users::authority::Bookkeeping;
 use crate::{ListQuery, Resource, Store, StoreError, TenantScope, TenantUser, request_transaction};
 
 /// The large tables have at least twice as many rows.

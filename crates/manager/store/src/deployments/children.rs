@@ -1,0 +1,162 @@
+//! Parent-child relationships between deployments. A child names its parent in the `csys-obj-parent` label.
+
+use conclave_model::{DeploymentId, TenantName};
+
+use crate::connection::Transaction;
+use crate::executions::execution_ownership::ClaimedExecution;
+use crate::users::access::row_visible_condition;
+use crate::{ObjectId, WritableResource};
+use crate::{Store, StoreError, TenantUser};
+
+/// The label that names the node instance that has created a deployment as its component.
+pub const COMPONENT_LABEL: &str = "csys-component-instance";
+
+/// Gives the private children of a deployment's components, at any depth, that deployment's owner and visibility.
+/// Otherwise a user who may uninstall the deployment would not find them.
+pub(crate) async fn align_private_components(
+    transaction: &Transaction<'_>,
+    parent: &WritableResource<impl ObjectId>,
+) -> Result<(), StoreError> {
+    let sql = "WITH RECURSIVE root AS (SELECT * FROM deployments WHERE tenant_name = $1 AND id = $2),
+        below (id) AS (SELECT id FROM root UNION SELECT c.id FROM below b JOIN deployments c ON c.tenant_name = $1
+            AND c.visibility = 'private' AND c.labels @> jsonb_build_array(jsonb_build_object('key', $3::text),
+                jsonb_build_object('key', 'csys-obj-parent', 'value', b.id)))
+        UPDATE deployments d SET created_by = root.created_by,
+            visibility = CASE root.visibility WHEN 'private' THEN 'private' ELSE 'tenant' END
+        FROM root WHERE d.tenant_name = $1 AND d.id <> $2 AND d.id IN (SELECT id FROM below)
+        RETURNING d.id, d.visibility,
+            (SELECT b.id FROM blueprints b WHERE b.row_id = d.blueprint_row_id AND b.visibility = 'private')";
+    for row in transaction
+        .write_rows(sql, &[&parent.tenant(), &parent.key(), &COMPONENT_LABEL])
+        .await?
+    {
+        if let (child, "tenant", Some(blueprint)) = (row.get::<_, &str>(0), row.get(1), row.get::<_, Option<&str>>(2)) {
+            return Err(StoreError::Illegal(format!(
+                "the component `{child}` has the private blueprint `{blueprint}`: share that first"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// The installed instances of one node.
+#[derive(Debug, Clone)]
+pub struct NodeInstances {
+    pub deployment: String,
+    pub node: String,
+    pub instances: Vec<String>,
+}
+
+impl Store {
+    /// Returns whether a node instance is a component of an execution's deployment.
+    pub async fn is_component_of_execution(
+        &self,
+        execution: conclave_types::ExecutionId,
+        instance: &str,
+    ) -> Result<bool, StoreError> {
+        let sql = "SELECT FROM executions e JOIN node_instances i ON i.deployment_row_id = e.deployment_row_id
+            JOIN nodes n ON n.deployment_row_id = i.deployment_row_id AND n.id = i.node_id
+            WHERE e.id = $1 AND i.id = $2 AND n.operations -> 'cloudify.interfaces.lifecycle.configure' ->> 'operation'
+                = 'cloudify_types.component.create'";
+        let found = self.client().await?.read_opt(sql, &[&execution.0, &instance]).await?;
+        Ok(found.is_some())
+    }
+
+    /// Returns the installed instances in the children of these component instances, at any depth. Children that the
+    /// reader cannot see are left out, and so are the adopted children that a reinstall keeps.
+    pub async fn instances_below(
+        &self,
+        reader: &TenantUser,
+        deployment: &DeploymentId,
+        instances: &[String],
+        is_reinstall: bool,
+    ) -> Result<Vec<NodeInstances>, StoreError> {
+        let sql = format!(
+            "WITH RECURSIVE below (row_id) AS (
+                SELECT c.row_id FROM deployments d JOIN inter_deployment_dependencies i ON i.source_row_id = d.row_id
+                    JOIN deployments c ON c.tenant_name = $1 AND c.id = i.target_id
+                    WHERE d.tenant_name = $1 AND d.id = $3 AND i.dependency_creator LIKE 'component.%'
+                        AND substr(i.dependency_creator, length('component.') + 1) = ANY($4)
+                        AND NOT ($5 AND EXISTS (SELECT FROM node_instances n WHERE n.deployment_row_id = d.row_id
+                            AND 'component.' || n.id = i.dependency_creator AND n.runtime_properties ? '_adopted_by'))
+                UNION SELECT c.row_id FROM below b JOIN inter_deployment_dependencies i ON i.source_row_id = b.row_id
+                    JOIN deployments c ON c.tenant_name = $1 AND c.id = i.target_id
+                    WHERE i.dependency_creator LIKE 'component.%')
+            SELECT c.id AS deployment, n.node_id AS node, array_agg(n.id ORDER BY n.index) AS instances
+            FROM below JOIN deployments c USING (row_id) JOIN node_instances n ON n.deployment_row_id = c.row_id
+            WHERE n.state NOT IN ('uninitialized', 'deleted') AND {} GROUP BY 1, 2 ORDER BY 1, 2",
+            row_visible_condition("c", "$1", "$2")
+        );
+        let client = self.client().await?;
+        let rows = client
+            .read(
+                &sql,
+                &[&reader.tenant, &reader.user, &deployment, &instances, &is_reinstall],
+            )
+            .await?;
+        let node = |row: tokio_postgres::Row| from_row! { row => NodeInstances, deployment, node, instances };
+        Ok(rows.into_iter().map(node).collect())
+    }
+
+    /// Returns the child deployments of an execution's deployment.
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if another manager now owns the execution.
+    pub async fn children_of(&self, claim: &ClaimedExecution) -> Result<Vec<DeploymentId>, StoreError> {
+        let client = self.client().await?;
+        let sql = "SELECT ARRAY(SELECT c.id FROM deployments c
+            WHERE c.tenant_name = d.tenant_name AND c.row_id <> d.row_id
+                AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', d.id))
+            ORDER BY c.id)
+            FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+            WHERE e.id = $1 AND e.owner_epoch = $2";
+        let row = client.read_opt(sql, &[&claim.id.0, &claim.owner_epoch]).await?;
+        let row = row.ok_or(StoreError::Fenced(claim.id))?;
+        Ok(row.get(0))
+    }
+
+    /// Returns the child deployments of a deployment's components.
+    pub async fn component_deployments(
+        &self,
+        tenant: &TenantName,
+        id: &DeploymentId,
+    ) -> Result<Vec<DeploymentId>, StoreError> {
+        let sql =
+            "SELECT DISTINCT c.id FROM deployments d JOIN inter_deployment_dependencies i ON i.source_row_id = d.row_id
+            JOIN deployments c ON c.tenant_name = d.tenant_name AND c.id = i.target_id
+            WHERE d.tenant_name = $1 AND d.id = $2 AND i.dependency_creator LIKE 'component.%' ORDER BY 1";
+        let rows = self.client().await?.read(sql, &[&tenant, &id]).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
+    }
+
+    /// Returns whether an execution belongs to a component of the claimed execution's deployment.
+    pub async fn is_component_execution(
+        &self,
+        claim: &ClaimedExecution,
+        id: conclave_types::ExecutionId,
+    ) -> Result<bool, StoreError> {
+        let children = self.component_deployments(&claim.tenant, &claim.deployment).await?;
+        let sql = "SELECT FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+            WHERE e.id = $1 AND d.tenant_name = $2 AND d.id = ANY($3)";
+        Ok(self
+            .client()
+            .await?
+            .read_opt(sql, &[&id.0, &claim.tenant, &children])
+            .await?
+            .is_some())
+    }
+
+    /// Returns how many direct children of a deployment are environments, and how many are not.
+    pub async fn deployment_children_count(
+        &self,
+        tenant: &TenantName,
+        id: &DeploymentId,
+    ) -> Result<(i64, i64), StoreError> {
+        let client = self.client().await?;
+        let sql = "SELECT count(*) FILTER (WHERE s.is_environment), count(*) FILTER (WHERE NOT s.is_environment)
+            FROM deployment_parents c JOIN deployment_states s ON s.row_id = c.row_id
+            WHERE c.tenant_name = $1 AND c.parents ? $2 AND c.id <> $2";
+        let row = client.read_one(sql, &[&tenant, &id]).await?;
+        Ok((row.get(0), row.get(1)))
+    }
+}

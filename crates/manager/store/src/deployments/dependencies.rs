@@ -1,0 +1,454 @@
+//! Dependencies between deployments, and the actions that they block.
+
+use conclave_model::{DeploymentId, TenantName};
+use serde_json::Value;
+use uuid::Uuid;
+
+use crate::connection::Transaction;
+use crate::executions::execution_ownership::fence;
+use crate::users::access::{id_if_visible, row_visible_condition};
+use crate::users::authority::Bookkeeping;
+use crate::{ClaimedExecution, Store, StoreError, TenantUser, WritableResource, WritableTenant};
+
+/// A dependency of one deployment on another.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct NewDependency {
+    /// Origin of the dependency: the path of an intrinsic function in the plan, or `component.<node>`.
+    pub creator: String,
+    /// The target deployment, if it is known.
+    pub target: Option<DeploymentId>,
+    /// The intrinsic function that evaluates to the target, with its context.
+    pub target_function: Option<Value>,
+    /// Location of the source deployment, if it is on another manager.
+    pub external_source: Option<Value>,
+    /// Location of the target deployment, if it is on another manager.
+    pub external_target: Option<Value>,
+}
+
+/// A dependency whose target is the result of a function, with the node instances that the function can refer to.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ComputedDependency {
+    pub id: Uuid,
+    pub function: Value,
+    pub self_id: Option<String>,
+    pub source_id: Option<String>,
+    pub target_id: Option<String>,
+}
+
+/// Workflows that make a deployment unavailable to its dependents.
+const DISRUPTIVE_WORKFLOWS: [&str; 5] = ["stop", "uninstall", "update", "csys_new_deployment_update", "heal"];
+/// Maximum number of children, and of other dependents, that an error message lists.
+const MAX_LISTED_DEPENDENTS: i64 = 3;
+
+impl Store {
+    /// Stores the dependencies of a deployment, which may be on another manager. With `replace`, its existing
+    /// dependencies are deleted first.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the source does not exist; [`StoreError::Conflict`] if the dependencies would form a
+    /// cycle.
+    pub async fn dependencies_create(
+        &self,
+        tenant: &WritableTenant,
+        source: Option<&WritableResource<DeploymentId>>,
+        new: &[NewDependency],
+        replace: bool,
+    ) -> Result<Vec<Uuid>, StoreError> {
+        let mut client = self.writer(tenant).await?;
+        let transaction = client.transaction().await?;
+        reject_hidden_targets(&transaction, tenant.reader(), new).await?;
+        let creator = tenant.user_id();
+        let tenant = tenant.name();
+        let source = source.map(WritableResource::id);
+        let mut source_row: Option<i64> = None;
+        if let Some(source) = source {
+            let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
+            let row = transaction.read_opt(find, &[&tenant, &source]).await?;
+            let missing = || StoreError::NotFound(format!("Given source deployment with ID `{source}`"));
+            source_row = Some(row.ok_or_else(missing)?.get(0));
+            if replace {
+                let delete = "DELETE FROM inter_deployment_dependencies WHERE source_row_id = $1";
+                transaction.write(delete, &[&source_row]).await?;
+            }
+            reject_dependency_cycle(&transaction, tenant, source, new).await?;
+        }
+        let ids = insert_dependencies(&transaction, tenant, creator, source_row, new).await?;
+        let local = new.iter().filter(|new| new.external_target.is_none());
+        for shared in local.filter(|new| new.creator.starts_with("sharedresource.")) {
+            update_consumer_label(&transaction, tenant, source, shared.target.as_ref(), true).await?;
+        }
+        transaction.commit().await?;
+        Ok(ids)
+    }
+
+    /// Returns the dependencies of an execution's deployment whose target is the result of a function.
+    pub async fn computed_dependencies(&self, claim: &ClaimedExecution) -> Result<Vec<ComputedDependency>, StoreError> {
+        let sql = "SELECT i.id, f -> 'function' AS function, f #>> '{context,self}' AS self_id,
+                f #>> '{context,source}' AS source_id, f #>> '{context,target}' AS target_id
+            FROM executions e JOIN inter_deployment_dependencies i ON i.source_row_id = e.deployment_row_id,
+                LATERAL (SELECT i.target_deployment_func AS f) stored
+            WHERE e.id = $1 AND f -> 'function' IS NOT NULL";
+        let rows = self.client().await?.read(sql, &[&claim.id.0]).await?;
+        let computed = rows.iter().map(|row| ComputedDependency {
+            id: row.get("id"),
+            function: row.get("function"),
+            self_id: row.get("self_id"),
+            source_id: row.get("source_id"),
+            target_id: row.get("target_id"),
+        });
+        Ok(computed.collect())
+    }
+
+    /// Sets the target of a computed dependency. A value that names no deployment is not stored, because it may be a
+    /// secret.
+    ///
+    /// # Errors
+    /// [`StoreError::Conflict`] if the dependency would form a cycle; [`StoreError::Fenced`] if another manager now
+    /// owns the execution.
+    pub async fn dependency_set_target(
+        &self,
+        claim: &ClaimedExecution,
+        id: Uuid,
+        target: &DeploymentId,
+    ) -> Result<(), StoreError> {
+        let mut client = self.writer(claim).await?;
+        let transaction = client.transaction().await?;
+        fence(&transaction, claim).await?;
+        let new = NewDependency {
+            target: Some(target.clone()),
+            ..NewDependency::default()
+        };
+        reject_dependency_cycle(&transaction, &claim.tenant, &claim.deployment, &[new]).await?;
+        let sql = "UPDATE inter_deployment_dependencies i SET target_id = d.id FROM deployments d
+            WHERE i.id = $1 AND d.id = $2 AND (d.tenant_name = i.tenant_name OR d.visibility = 'global')
+                AND i.target_id IS DISTINCT FROM d.id
+            RETURNING i.source_row_id, EXISTS (SELECT FROM inter_deployment_dependencies c
+                WHERE c.source_row_id = i.source_row_id AND c.target_id = d.id
+                    AND c.dependency_creator LIKE 'component.%') AS is_component";
+        if let Some(changed) = transaction.write_rows(sql, &[&id, &target]).await?.pop() {
+            // This replaces the row that `dependency_record` stored while the target was unknown.
+            let sql = "DELETE FROM inter_deployment_dependencies
+                WHERE source_row_id = $1 AND target_id = $2 AND target_deployment_func IS NULL
+                AND dependency_creator LIKE 'nodes.%.operations.%.get_capability'
+                AND dependency_creator NOT LIKE '%.inputs.%'";
+            transaction
+                .write(sql, &[&changed.get::<_, i64>("source_row_id"), &target])
+                .await?;
+            if !changed.get::<_, bool>("is_component") {
+                update_consumer_label(&transaction, &claim.tenant, Some(&claim.deployment), Some(target), true).await?;
+            }
+        }
+        transaction.commit().await
+    }
+
+    /// Records that a deployment used another one, unless that dependency is already stored.
+    pub async fn dependency_record(
+        &self,
+        source_row: i64,
+        creator: &str,
+        target: &DeploymentId,
+    ) -> Result<(), StoreError> {
+        let client = self.writer(&Bookkeeping).await?;
+        let sql = "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, dependency_creator,
+                source_row_id, target_id)
+            SELECT tenant_name, created_by, $2, row_id, $3 FROM deployments WHERE row_id = $1 AND NOT EXISTS (
+                SELECT FROM inter_deployment_dependencies WHERE source_row_id = $1 AND target_id = $3)";
+        client.write(sql, &[&source_row, &creator, &target]).await.map(drop)
+    }
+
+    /// Returns the IDs and display names of the visible deployments that depend on this deployment or have it as
+    /// their environment.
+    pub async fn deployment_consumers(
+        &self,
+        reader: &TenantUser,
+        deployment_row: i64,
+    ) -> Result<Vec<(String, String)>, StoreError> {
+        let client = self.client().await?;
+        let is_visible = row_visible_condition("s", "$2", "$3");
+        let sql = format!(
+            "SELECT s.id, s.display_name FROM deployments t
+                JOIN inter_deployment_dependencies i ON i.target_id = t.id
+                    AND (i.tenant_name = t.tenant_name OR t.visibility = 'global')
+                JOIN deployments s ON s.row_id = i.source_row_id
+            WHERE t.row_id = $1 AND s.row_id <> $1 AND {is_visible}
+            UNION SELECT s.id, s.display_name FROM deployments t JOIN deployments s ON s.tenant_name = t.tenant_name
+                AND s.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', t.id))
+            WHERE t.row_id = $1 AND s.row_id <> $1 AND {is_visible} ORDER BY 1"
+        );
+        let rows = client
+            .read(&sql, &[&deployment_row, &reader.tenant, &reader.user])
+            .await?;
+        Ok(rows.into_iter().map(|row| (row.get(0), row.get(1))).collect())
+    }
+
+    /// Deletes the dependencies of `source` that have the given `creator` and, if it is set, the given `target`.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if no dependency matches.
+    pub async fn dependency_delete(
+        &self,
+        tenant: &WritableTenant,
+        creator: &str,
+        source: Option<&WritableResource<DeploymentId>>,
+        target: Option<&DeploymentId>,
+    ) -> Result<(), StoreError> {
+        let mut client = self.writer(tenant).await?;
+        let transaction = client.transaction().await?;
+        let user = &tenant.reader().user;
+        let tenant = tenant.name();
+        let source = source.map(WritableResource::id);
+        let is_visible = row_visible_condition("t", "$1", "$5");
+        // A dependency without a local source belongs to its target.
+        let sql = format!(
+            "DELETE FROM inter_deployment_dependencies i WHERE tenant_name = $1 AND dependency_creator = $2
+            AND ($4::text IS NULL OR target_id = $4) AND source_row_id IS NOT DISTINCT FROM (
+                SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $3)
+            AND (source_row_id IS NOT NULL OR NOT EXISTS (SELECT FROM deployments t
+                WHERE t.tenant_name = $1 AND t.id = i.target_id AND NOT {is_visible}))"
+        );
+        let deleted = transaction
+            .write(&sql, &[&tenant, &creator, &source, &target, user])
+            .await?;
+        if deleted == 0 {
+            return Err(StoreError::NotFound(format!("Requested dependency of `{creator}`")));
+        }
+        update_consumer_label(&transaction, tenant, source, target, false).await?;
+        transaction.commit().await
+    }
+}
+
+/// Rejects a dependency on another user's private deployment, because it would block that deployment's deletion.
+async fn reject_hidden_targets(
+    transaction: &Transaction<'_>,
+    reader: &TenantUser,
+    new: &[NewDependency],
+) -> Result<(), StoreError> {
+    let local = new.iter().filter(|dependency| dependency.external_target.is_none());
+    let targets: Vec<&str> = local.filter_map(|dependency| dependency.target.as_deref()).collect();
+    let is_visible = row_visible_condition("t", "$1", "$2");
+    let sql =
+        format!("SELECT id FROM deployments t WHERE tenant_name = $1 AND id = ANY($3) AND NOT {is_visible} LIMIT 1");
+    match transaction
+        .read_opt(&sql, &[&reader.tenant, &reader.user, &targets])
+        .await?
+    {
+        Some(row) => Err(StoreError::not_found("Deployment", row.get::<_, &str>(0))),
+        None => Ok(()),
+    }
+}
+
+/// Adds `source` to the label `csys-consumer-id` of `target`, or removes it unless it still has a shared resource
+/// there. A function that names the target does not keep the label, because it outlives an uninstall. The label does
+/// not name a private source to users who cannot see it, and never changes another user's private target.
+async fn update_consumer_label(
+    transaction: &Transaction<'_>,
+    tenant: &TenantName,
+    source: Option<&DeploymentId>,
+    target: Option<&DeploymentId>,
+    is_added: bool,
+) -> Result<(), StoreError> {
+    let sql = "UPDATE deployments t SET labels = jsonb_path_query_array(t.labels,
+                '$[*] ? (@.key != \"csys-consumer-id\" || @.value != $id)', jsonb_build_object('id', s.id))
+            || CASE WHEN s.visibility = 'private' AND t.visibility <> 'private' THEN '[]'
+                WHEN t.visibility = 'private' AND t.created_by <> s.created_by THEN '[]'
+                WHEN $4 OR EXISTS (SELECT FROM inter_deployment_dependencies
+                    WHERE source_row_id = s.row_id AND target_id = t.id AND dependency_creator LIKE 'sharedresource.%')
+                THEN jsonb_build_array(jsonb_build_object('key', 'csys-consumer-id', 'value', s.id,
+                    'created_at', api_time(now())))
+                ELSE '[]' END
+        FROM deployments s WHERE s.tenant_name = $1 AND s.id = $2 AND t.tenant_name = $1 AND t.id = $3";
+    transaction
+        .write(sql, &[&tenant, &source, &target, &is_added])
+        .await
+        .map(drop)
+}
+
+/// Removes a deployment that is about to be deleted from the label `csys-consumer-id` of the deployments that it uses.
+pub(crate) async fn remove_consumer_labels(transaction: &Transaction<'_>, source_row: i64) -> Result<(), StoreError> {
+    let sql = "UPDATE deployments t SET labels = jsonb_path_query_array(t.labels,
+            '$[*] ? (@.key != \"csys-consumer-id\" || @.value != $id)', jsonb_build_object('id', s.id))
+        FROM deployments s WHERE s.row_id = $1 AND t.tenant_name = s.tenant_name
+            AND t.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-consumer-id', 'value', s.id))
+            AND t.id IN (SELECT target_id FROM inter_deployment_dependencies WHERE source_row_id = $1)";
+    transaction.write(sql, &[&source_row]).await.map(drop)
+}
+
+/// Rejects new dependencies that lead back to `source`, directly or indirectly.
+async fn reject_dependency_cycle(
+    transaction: &Transaction<'_>,
+    tenant: &TenantName,
+    source: &DeploymentId,
+    new: &[NewDependency],
+) -> Result<(), StoreError> {
+    let targets: Vec<&str> = new
+        .iter()
+        .filter_map(|dependency| dependency.target.as_deref())
+        .collect();
+    let sql = "WITH RECURSIVE used (origin, id) AS (
+            SELECT t, t FROM unnest($2::text[]) t
+            UNION SELECT u.origin, i.target_id FROM used u JOIN deployments d ON d.tenant_name = $1 AND d.id = u.id
+                JOIN inter_deployment_dependencies i ON i.source_row_id = d.row_id WHERE i.target_id IS NOT NULL)
+        SELECT origin FROM used WHERE id = $3 LIMIT 1";
+    let found = transaction.read_opt(sql, &[&tenant, &targets, &source]).await?;
+    match found {
+        None => Ok(()),
+        Some(row) => {
+            let target: String = row.get(0);
+            let text = format!("cyclic dependency between deployments {source} and {target}");
+            Err(StoreError::Conflict(text))
+        }
+    }
+}
+
+pub(crate) async fn insert_dependencies(
+    transaction: &Transaction<'_>,
+    tenant: &TenantName,
+    creator: i32,
+    source_row: Option<i64>,
+    new: &[NewDependency],
+) -> Result<Vec<Uuid>, StoreError> {
+    if new.is_empty() {
+        return Ok(Vec::new());
+    }
+    let strings = |field: fn(&NewDependency) -> Option<&str>| -> Vec<Option<&str>> { new.iter().map(field).collect() };
+    let values =
+        |field: fn(&NewDependency) -> &Option<Value>| -> Vec<&Option<Value>> { new.iter().map(field).collect() };
+    let sql = "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, source_row_id, dependency_creator,
+            target_id, target_deployment_func, external_source, external_target)
+        SELECT $1, $2, $3, r.* FROM unnest($4::text[], $5::text[], $6::jsonb[], $7::jsonb[], $8::jsonb[]) AS r
+        RETURNING id";
+    let rows = transaction
+        .write_rows(
+            sql,
+            &[
+                &tenant,
+                &creator,
+                &source_row,
+                &strings(|new| Some(&new.creator)),
+                &strings(|new| new.target.as_deref()),
+                &values(|new| &new.target_function),
+                &values(|new| &new.external_source),
+                &values(|new| &new.external_target),
+            ],
+        )
+        .await?;
+    Ok(rows.into_iter().map(|row| row.get(0)).collect())
+}
+
+/// Rejects the deletion of a deployment, or a disruptive workflow on it, while other deployments depend on it. These
+/// dependents are ignored:
+/// - those that are running or waiting to run a disruptive workflow themselves;
+/// - for an uninstall, those that only read capabilities and are not installed;
+/// - a parent that is running any workflow, if the request can be its own: its operations act as the creator of the
+///   execution, or as the user in `client`, who has created the child;
+/// - a parent on another manager, because it manages its components;
+/// - for a workflow, the deployment's own components;
+/// - children, if `with_children` is set because they are removed too.
+pub(crate) async fn reject_if_depended_on(
+    transaction: &Transaction<'_>,
+    (deployment_row, target): (i64, &WritableResource<DeploymentId>),
+    workflow: Option<&str>,
+    with_children: bool,
+) -> Result<(), StoreError> {
+    if workflow.is_some_and(|workflow| !DISRUPTIVE_WORKFLOWS.contains(&workflow)) {
+        return Ok(());
+    }
+    let deployment = target.id();
+    let user = &target.reader().user;
+    let child = id_if_visible("c", "t.tenant_name", "$5");
+    let children = format!(
+        "SELECT t.id, {child} FROM deployments t
+        JOIN deployments c ON c.tenant_name = t.tenant_name AND c.row_id <> t.row_id
+            AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', t.id))
+        WHERE t.row_id = $1 AND NOT $3 AND NOT ($4 AND EXISTS (SELECT FROM inter_deployment_dependencies i
+            WHERE i.source_row_id = $1 AND i.target_id = c.id AND i.dependency_creator LIKE 'component.%'))
+        ORDER BY c.created_at LIMIT $2"
+    );
+    let children = transaction
+        .read(
+            &children,
+            &[
+                &deployment_row,
+                &MAX_LISTED_DEPENDENTS,
+                &with_children,
+                &workflow.is_some(),
+                &user,
+            ],
+        )
+        .await?;
+    let mut dependents: Vec<String> = children
+        .iter()
+        .map(|row| {
+            let parent: String = row.get(0);
+            let child: String = row.get(1);
+            format!("Deployment `{parent}` is the parent of deployment {child}")
+        })
+        .collect();
+    let is_visible = row_visible_condition("s", "t.tenant_name", "$5");
+    // A blueprint can name any deployment, so a dependency counts only if its creator can see the target.
+    let creator = "(SELECT u.username FROM users u WHERE u.id = i.created_by)";
+    let creator_sees_target = row_visible_condition("t", "i.tenant_name", creator);
+    // The rollback of a cancelled update must undo what the update was allowed to do.
+    let is_rolling_back = "e.status = 'cancelling' AND e.workflow_id = 'update'";
+    let using = format!(
+        "SELECT i.dependency_creator, CASE WHEN {is_visible} THEN s.id
+            WHEN s.id IS NULL AND i.tenant_name = t.tenant_name THEN 'EXTERNAL:' || i.external_source::text END
+        FROM deployments t JOIN inter_deployment_dependencies i ON i.target_id = t.id
+            AND (i.tenant_name = t.tenant_name OR t.visibility = 'global')
+        LEFT JOIN deployments s ON s.row_id = i.source_row_id
+        WHERE t.row_id = $1 AND i.source_row_id IS DISTINCT FROM t.row_id
+            AND {creator_sees_target}
+            AND NOT EXISTS (SELECT FROM executions e WHERE e.deployment_row_id = i.source_row_id
+                AND (e.status IN ('started', 'pending', 'queued') OR {is_rolling_back})
+                AND (e.workflow_id = ANY($2) OR (i.dependency_creator LIKE 'component.%' AND EXISTS (
+                    SELECT FROM users u WHERE u.username = $5 AND u.id IN (e.created_by, t.created_by)))))
+            AND NOT (s.row_id IS NULL AND i.dependency_creator LIKE 'component.%')
+            AND NOT ($3 AND i.dependency_creator LIKE '%.get_capability' AND s.row_id IS NOT NULL AND NOT EXISTS (
+                SELECT FROM node_instances n
+                WHERE n.deployment_row_id = s.row_id AND n.state NOT IN ('uninitialized', 'deleted')))
+        GROUP BY 1, 2 ORDER BY min(i.created_at), 1, 2 LIMIT $4"
+    );
+    let is_uninstall = workflow == Some("uninstall");
+    let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 5] = [
+        &deployment_row,
+        &DISRUPTIVE_WORKFLOWS.as_slice(),
+        &is_uninstall,
+        &MAX_LISTED_DEPENDENTS,
+        &user,
+    ];
+    let using = transaction.read(&using, &parameters).await?;
+    dependents.extend(using.iter().map(|row| describe_dependent(row.get(0), row.get(1))));
+    if dependents.is_empty() {
+        return Ok(());
+    }
+    let numbered = dependents
+        .iter()
+        .enumerate()
+        .map(|(index, dependent)| format!("[{}] {dependent}", index + 1));
+    let numbered = numbered.collect::<Vec<_>>().join("\n");
+    Err(StoreError::InUse(match workflow {
+        Some(workflow) => format!(
+            "Can't execute workflow `{workflow}` on deployment {deployment} - \
+             existing installations depend on it:\n{numbered}"
+        ),
+        None => format!(
+            "Can't delete deployment {deployment} - the following existing installations depend on it:\n{numbered}"
+        ),
+    }))
+}
+
+/// Describes for an error message which deployment is the dependent, and in which node.
+fn describe_dependent(creator: &str, source: Option<&str>) -> String {
+    let Some(source) = source else {
+        return "A deployment that you cannot see uses the current deployment".into();
+    };
+    let mut parts = creator.split('.');
+    let kind = parts.next().unwrap_or_default();
+    let node = parts.next().unwrap_or("<unknown node>");
+    let uses = match kind {
+        "component" => "contains",
+        "sharedresource" => "uses a shared resource from",
+        _ => "uses capabilities of",
+    };
+    format!("Deployment `{source}` {uses} the current deployment in its node `{node}`")
+}

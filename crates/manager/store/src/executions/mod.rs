@@ -1,0 +1,391 @@
+//! Creating, reading, cancelling and resuming executions for clients. `execution_ownership.rs` covers how managers run
+//! them.
+
+#[macro_use]
+pub(crate) mod execution_states;
+
+pub(crate) mod events;
+pub(crate) mod execution_groups;
+pub(crate) mod execution_ownership;
+pub(crate) mod execution_safeguards;
+pub(crate) mod graphs;
+pub(crate) mod masked;
+pub(crate) mod plugin_graphs;
+pub(crate) mod progress;
+pub(crate) mod queue;
+pub(crate) mod remote_tasks;
+pub(crate) mod schedules;
+pub(crate) mod steps;
+pub(crate) mod stopping;
+pub(crate) mod worker_leases;
+
+use conclave_model::{DeploymentId, TenantName};
+use conclave_runtime::clock;
+use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
+use serde_json::Value;
+use uuid::Uuid;
+
+use crate::connection::Transaction;
+use crate::deployments::dependencies::reject_if_depended_on;
+use crate::deployments::lock_deployment;
+use crate::deployments::updates::{HAS_OTHER_START, UPDATE_OF_EXECUTION, reject_outdated_update};
+use crate::executions::events::insert_events;
+use crate::executions::execution_states::ENDED;
+use crate::executions::remote_tasks::IS_UNSETTLED;
+use crate::{Authority, ObjectAuthority, Store, StoreError, WritableResource};
+
+/// The `NOTIFY` channel that wakes the managers.
+pub(crate) const EXECUTIONS_CHANNEL: &str = "executions";
+
+/// An execution to be created.
+#[derive(Debug, Clone)]
+pub struct NewExecution {
+    /// The caller generates the ID, so that a repeated request can be detected.
+    pub id: ExecutionId,
+    /// The deployment, with the proof that the creator may start executions on it.
+    pub deployment: WritableResource<DeploymentId>,
+    /// A workflow of the deployment.
+    pub workflow: String,
+    /// Parameters, merged with the workflow's defaults.
+    pub parameters: Value,
+    /// Row ID of the creating user.
+    pub creator: i32,
+    /// Whether the operations are only simulated.
+    pub is_dry_run: bool,
+    /// Whether parameters that the workflow does not declare were allowed.
+    pub allow_custom_parameters: bool,
+    /// Whether to run even if the deployment has another active execution.
+    pub force: bool,
+    /// Whether to run even if other deployments depend on this one.
+    pub ignore_dependents: bool,
+    /// Whether to wait for the deployment's active execution instead of being rejected.
+    pub queue: bool,
+    /// Earliest start time.
+    pub scheduled_for: Option<jiff::Timestamp>,
+    /// The execution group in which the execution is queued.
+    pub group: Option<Uuid>,
+    /// Time to wait after a failure, in seconds.
+    pub wait_after_fail: i32,
+    /// Hex-encoded SHA-256 hash of the execution token.
+    pub token_hash: String,
+}
+
+/// The fields of an execution that the manager needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExecutionRow {
+    pub id: ExecutionId,
+    pub tenant: TenantName,
+    pub status: ExecutionStatus,
+}
+
+pub(crate) fn status(text: &str) -> Result<ExecutionStatus, StoreError> {
+    text.parse()
+        .map_err(|error: conclave_types::UnknownExecutionStatus| StoreError::Internal(error.to_string()))
+}
+
+impl Store {
+    /// Creates an execution as pending, queued or scheduled, and wakes the managers.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the deployment does not exist; [`StoreError::Conflict`] if it has another active
+    /// execution.
+    pub async fn execution_create(&self, new: &NewExecution) -> Result<(), StoreError> {
+        self.executions_create(std::slice::from_ref(new)).await
+    }
+
+    /// Creates all of these executions or none.
+    ///
+    /// # Errors
+    /// See [`Self::execution_create`].
+    pub async fn executions_create(&self, all: &[NewExecution]) -> Result<(), StoreError> {
+        let Some(first) = all.first() else {
+            return Ok(());
+        };
+        let mut client = self.writer(&first.deployment).await?;
+        let transaction = client.transaction().await?;
+        for new in all {
+            insert_execution(&transaction, new).await?;
+        }
+        transaction.commit().await
+    }
+
+    /// Returns an execution of a tenant.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the execution does not exist.
+    pub async fn execution_get(&self, tenant: &TenantName, id: ExecutionId) -> Result<ExecutionRow, StoreError> {
+        let client = self.client().await?;
+        let sql = "SELECT status FROM executions WHERE tenant_name = $1 AND id = $2";
+        let row = client.read_opt(sql, &[&tenant, &id.0]).await?;
+        let row = row.ok_or_else(|| StoreError::not_found("Execution", id))?;
+        Ok(ExecutionRow {
+            id,
+            tenant: tenant.to_owned(),
+            status: status(row.get(0))?,
+        })
+    }
+
+    /// Changes the status to `to` if it is still one of `from`, and wakes the managers. Returns whether the status
+    /// changed.
+    pub async fn execution_status_change(
+        &self,
+        by: &dyn ObjectAuthority<ExecutionId>,
+        id: ExecutionId,
+        from: &[ExecutionStatus],
+        to: ExecutionStatus,
+    ) -> Result<bool, StoreError> {
+        let tenant = by.tenant_of(&id)?;
+        let mut client = self.writer(by).await?;
+        let transaction = client.transaction().await?;
+        let from: Vec<&str> = from.iter().map(|status| status.as_str()).collect();
+        let sql = "UPDATE executions SET status = $3, ended_at = CASE WHEN $4 THEN now() ELSE NULL END
+            WHERE id = $1 AND status = ANY($2) AND tenant_name = $5";
+        let changed = transaction
+            .write(sql, &[&id.0, &from, &to.as_str(), &to.is_final(), tenant])
+            .await?;
+        notify(&transaction, id).await?;
+        transaction.commit().await?;
+        Ok(changed > 0)
+    }
+
+    /// Resumes a failed or cancelled execution with a new token. An execution that belongs to a group is queued. Failed
+    /// and rescheduled operations that were not retried are reset to pending. With `reset_started`, operations that
+    /// were in progress are reset too.
+    pub async fn execution_resume(
+        &self,
+        by: &dyn ObjectAuthority<ExecutionId>,
+        id: ExecutionId,
+        token_hash: &str,
+        reset_started: bool,
+    ) -> Result<bool, StoreError> {
+        self.execution_get(by.tenant_of(&id)?, id).await?;
+        self.executions_wait_for_stopping(&format!("execution {id}"), &[id])
+            .await?;
+        self.resume(by, id, token_hash, reset_started).await
+    }
+
+    /// Returns whether a later execution keeps a failed or cancelled one from being resumed.
+    pub async fn execution_is_superseded(&self, id: ExecutionId) -> Result<bool, StoreError> {
+        let sql = format!(
+            "SELECT WHERE EXISTS (SELECT {SUPERSEDING}) OR EXISTS (SELECT {UPDATE_OF_EXECUTION} AND {HAS_OTHER_START})"
+        );
+        Ok(self.client().await?.read_opt(&sql, &[&id.0]).await?.is_some())
+    }
+
+    pub(crate) async fn resume(
+        &self,
+        by: &dyn Authority,
+        id: ExecutionId,
+        token_hash: &str,
+        reset_started: bool,
+    ) -> Result<bool, StoreError> {
+        let mut client = self.writer(by).await?;
+        let transaction = client.transaction().await?;
+        let sql =
+            "UPDATE executions SET status = CASE WHEN execution_group_id IS NULL THEN 'pending' ELSE 'queued' END,
+                ended_at = NULL, error = NULL, resume = true, token_hash = $2,
+                owner = NULL, owner_epoch = owner_epoch + 1
+            WHERE id = $1 AND status IN ('failed', 'cancelled')
+                AND NOT (deployment_row_id IS NULL AND workflow_id IN ('create_log_bundle', 'upload_blueprint'))";
+        let changed = transaction.write(sql, &[&id.0, &token_hash]).await?;
+        if changed == 0 {
+            return Ok(false);
+        }
+        reject_if_superseded(&transaction, id).await?;
+        let states: &[&str] = if reset_started {
+            &["failed", "rescheduled", "started", "sent", "sending"]
+        } else {
+            &["failed", "rescheduled"]
+        };
+        // The operations' retry counts are reset. Plugin workflows store the count under a different name,
+        // `current_retries`.
+        let reset = "WITH reset AS (UPDATE operations o SET state = 'pending', error = NULL, ended_at = NULL,
+                parameters = CASE
+                WHEN o.parameters ? 'retry_number'
+                    THEN o.parameters || jsonb_build_object('retry_number', 0, 'execute_after_ms', 0, 'is_reset', true)
+                WHEN o.parameters ? 'current_retries' THEN o.parameters || jsonb_build_object('current_retries', 0)
+                ELSE o.parameters END
+            FROM tasks_graphs g, operations before
+            WHERE g.id = o.tasks_graph_id AND g.execution_id = $1 AND before.id = o.id AND o.state = ANY($2)
+                AND NOT EXISTS (
+                    SELECT 1 FROM operations later
+                    WHERE later.tasks_graph_id = g.id
+                        AND later.parameters ->> 'retried_task' IN (o.id::text, o.parameters ->> 'parent'))
+            RETURNING o.type, before.state)
+            UPDATE executions SET finished_operations = finished_operations - (
+                SELECT count(*) FROM reset WHERE type = 'RemoteWorkflowTask' AND state = 'failed') WHERE id = $1";
+        transaction.write(reset, &[&id.0, &states]).await?;
+        // Tasks are locked before leases, and both in the order that renewals and releases use, to avoid a deadlock.
+        let lock_tasks = "SELECT FROM remote_tasks WHERE execution_id = $1 ORDER BY id FOR UPDATE";
+        transaction.read(lock_tasks, &[&id.0]).await?;
+        // Attempts from before the resume belong to no owner epoch, so the new attempts wait for their end. This must
+        // precede the deletion of their tasks, whose trigger `revoke_lease` would otherwise delete the leases.
+        let replace_leases = "UPDATE directories.leases SET owner_epoch = -1 WHERE token_hash = ANY(ARRAY(
+            SELECT token_hash FROM directories.leases WHERE execution_id = $1 ORDER BY 1 FOR UPDATE))";
+        transaction.write(replace_leases, &[&id.0]).await?;
+        let clear_tasks = format!(
+            "WITH cleared AS (DELETE FROM remote_tasks t WHERE execution_id = $1 AND NOT {IS_UNSETTLED}),
+                kept AS (UPDATE remote_tasks t SET is_unknown = true WHERE execution_id = $1 AND {IS_UNSETTLED})
+            UPDATE tasks_graphs SET failure = NULL WHERE execution_id = $1"
+        );
+        transaction.write(&clear_tasks, &[&id.0]).await?;
+        restart_if_rolled_back(&transaction, id).await?;
+        reject_outdated_update(&transaction, id).await?;
+        notify(&transaction, id).await?;
+        transaction.commit().await?;
+        Ok(true)
+    }
+}
+
+/// Creates an execution within a transaction. See [`Store::execution_create`].
+pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExecution) -> Result<(), StoreError> {
+    // The lock on the deployment's row ensures that no other execution becomes active before the commit.
+    let deployment_row = lock_deployment(transaction, new.deployment.tenant(), new.deployment.id()).await?;
+    if !new.ignore_dependents {
+        let with_children = new.workflow == "uninstall" && new.parameters["recursive"] == Value::Bool(true);
+        let deployment = (deployment_row, &new.deployment);
+        reject_if_depended_on(transaction, deployment, Some(&new.workflow), with_children).await?;
+    }
+    if !new.force && new.workflow != "uninstall" {
+        reject_if_partially_updated(transaction, deployment_row, new.deployment.id()).await?;
+    }
+    let active = format!(
+        "SELECT id::text, workflow_id FROM executions WHERE deployment_row_id = $1
+            AND status NOT IN {ENDED} AND status <> 'scheduled' LIMIT 1"
+    );
+    let running = transaction.read_opt(&active, &[&deployment_row]).await?;
+    let status = match (&new.scheduled_for, &running) {
+        (Some(_), _) => ExecutionStatus::Scheduled,
+        _ if new.group.is_some() => ExecutionStatus::Queued,
+        (None, Some(_)) if new.queue && !new.force => ExecutionStatus::Queued,
+        _ => ExecutionStatus::Pending,
+    };
+    if let Some(row) = running
+        .as_ref()
+        .filter(|_| status == ExecutionStatus::Pending && !new.force)
+    {
+        let id: String = row.get(0);
+        let workflow: String = row.get(1);
+        return Err(StoreError::Conflict(format!(
+            "The following executions are currently running for this deployment: {id} ({workflow}). \
+             To execute this workflow anyway, pass \"force=true\" as a query parameter to this request"
+        )));
+    }
+    // `now()` would give all executions of a request the same time, and their order would be lost.
+    let insert =
+        "INSERT INTO executions (id, tenant_name, deployment_row_id, workflow_id, parameters, status, created_by,
+            is_dry_run, allow_custom_parameters, wait_after_fail, token_hash, scheduled_for, is_forced,
+            execution_group_id, created_at)
+        VALUES ($1, $2, $3, $4, $5, $11, $6, $7, $8, $9, $10, $12, $13, $14, statement_timestamp())
+        RETURNING pg_notify($15, id::text)";
+    transaction
+        .write(
+            insert,
+            &[
+                &new.id.0,
+                &new.deployment.tenant(),
+                &deployment_row,
+                &new.workflow,
+                &new.parameters,
+                &new.creator,
+                &new.is_dry_run,
+                &new.allow_custom_parameters,
+                &new.wait_after_fail,
+                &new.token_hash,
+                &status.as_str(),
+                &new.scheduled_for,
+                &new.force,
+                &new.group,
+                &EXECUTIONS_CHANNEL,
+            ],
+        )
+        .await?;
+    if let (ExecutionStatus::Queued, Some(row)) = (status, running) {
+        let other: String = row.get(0);
+        let workflow: String = row.get(1);
+        insert_queued_event(transaction, new, &format!("after execution {other} ({workflow})")).await?;
+    }
+    Ok(())
+}
+
+/// SQL for the later executions that have undone the work of the execution `$1`.
+const SUPERSEDING: &str = "FROM executions e
+    JOIN executions later ON later.deployment_row_id = e.deployment_row_id AND later.created_at > e.created_at
+    WHERE e.id = $1 AND NOT later.is_dry_run AND later.finished_operations > 0 AND (
+        e.workflow_id IN ('install', 'scale', 'heal', 'reinstall')
+            AND later.workflow_id IN ('uninstall', 'reinstall')
+        OR e.workflow_id = 'uninstall' AND later.workflow_id IN ('install', 'reinstall'))";
+
+/// Rejects resuming an execution if a later one has undone its work. It would skip the operations that it had
+/// completed.
+async fn reject_if_superseded(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
+    let sql = format!(
+        "SELECT format('Cannot resume execution %s: the later execution %s (%s) has undone its work. \
+            Start %s again instead',
+            e.id, later.id, later.workflow_id, e.workflow_id)
+        {SUPERSEDING} ORDER BY later.created_at LIMIT 1"
+    );
+    match transaction.read_opt(&sql, &[&id.0]).await? {
+        Some(row) => Err(StoreError::Conflict(row.get(0))),
+        None => Ok(()),
+    }
+}
+
+/// Adds an event that explains to clients why the execution has not started.
+async fn insert_queued_event(transaction: &Transaction<'_>, new: &NewExecution, until: &str) -> Result<(), StoreError> {
+    let kind = EventKind::Event {
+        event_type: "workflow_queued".into(),
+    };
+    let event = EventRecord {
+        message: format!("'{}' workflow execution queued: it begins {until}", new.workflow),
+        ..EventRecord::new(Uuid::now_v7(), new.id, kind, clock::now())
+    };
+    insert_events(transaction, &[event]).await.map(drop)
+}
+
+/// Resets an execution whose update or modification was rolled back. It has nothing to resume, so it restarts from the
+/// beginning.
+async fn restart_if_rolled_back(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
+    let updates = "UPDATE deployment_updates SET state = 'updating' WHERE execution_id = $1 AND state = 'failed'";
+    // A modification has the same ID as the execution that performs it.
+    let modifications =
+        "UPDATE deployment_modifications SET id = gen_random_uuid() WHERE id = $1 AND status = 'rolledback'";
+    let mut rolled_back = 0;
+    for sql in [updates, modifications] {
+        rolled_back += transaction.write(sql, &[&id.0]).await?;
+    }
+    if rolled_back > 0 {
+        let graphs = "DELETE FROM tasks_graphs WHERE execution_id = $1";
+        let counts = "UPDATE executions SET total_operations = 0, finished_operations = 0 WHERE id = $1";
+        for sql in [graphs, counts] {
+            transaction.write(sql, &[&id.0]).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Rejects an execution if a force-cancelled update has left the deployment partially updated.
+async fn reject_if_partially_updated(
+    transaction: &Transaction<'_>,
+    row: i64,
+    deployment: &DeploymentId,
+) -> Result<(), StoreError> {
+    let sql = "SELECT u.id, e.id::text FROM deployment_updates u JOIN executions e ON e.id = u.execution_id
+        WHERE u.deployment_row_id = $1 AND u.before IS NOT NULL AND e.status IN ('failed', 'cancelled')";
+    let found = transaction.read_opt(sql, &[&row]).await?;
+    let Some(row) = found else { return Ok(()) };
+    let update: String = row.get(0);
+    let execution: String = row.get(1);
+    Err(StoreError::Conflict(format!(
+        "update {update} of deployment {deployment} was interrupted: continue it with `cfy executions resume \
+         {execution}`, and then use `cfy executions cancel {execution}` if you want to roll it back"
+    )))
+}
+
+/// Wakes the managers when the transaction is committed.
+pub(crate) async fn notify(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
+    transaction
+        .write("SELECT pg_notify($1, $2)", &[&EXECUTIONS_CHANNEL, &id.to_string()])
+        .await?;
+    Ok(())
+}
