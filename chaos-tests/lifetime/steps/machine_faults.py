@@ -180,5 +180,5 @@ def revert_disk(step: Context) -> None:
 def has_old_keys(step: Context) -> bool:
     """Returns whether the cluster rejects the node's image, because it is from before the end of a key rotation."""
     status = step.cluster.status()
-    is_unreachable = status and "node_unreachable" in status.codes
-    return bool(is_unreachable) and "UnknownIssuer" in step.cluster.query(step.others()[0], "doctor --json").output
+    causes = status.causes if status else []
+    return any(cause.what == step.node.name and "UnknownIssuer" in cause.why for cause in causes)
