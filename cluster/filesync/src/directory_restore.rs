@@ -1,5 +1,7 @@
 //! Restores a directory of resource files as it was at a given time.
 
+use std::time::{Duration, Instant};
+
 use conclave_cluster_state::files::{FilePath, Rewind};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -7,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::copies::Repair;
 use crate::tree::is_editable;
 use crate::{FileSync, FileSyncError, run_blocking};
+
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What the restore of a directory changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,6 +24,8 @@ pub struct DirectoryRestore {
     pub removed: Vec<FilePath>,
     /// The paths whose earlier content has expired or is damaged. They stay as they are.
     pub unavailable: Vec<FilePath>,
+    /// The number of files that return to this node because the mass-delete guard has held their deletion.
+    pub held_deletions: usize,
 }
 
 /// The time to which a directory returns.
@@ -41,6 +48,28 @@ impl RestorePoint {
 }
 
 impl FileSync {
+    /// Waits until this node's disk has no change that the manifest lacks, because the restore would not undo it.
+    /// Returns the number of held deletions that were undone.
+    async fn settle_local_changes(&self) -> Result<usize, FileSyncError> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let mut held_deletions = self.status().held_deletions;
+        self.maintenance.scan_tree().await?;
+        loop {
+            let status = self.status();
+            if status.held_deletions > 0 {
+                held_deletions += status.held_deletions;
+                self.maintenance.scan_tree().await?;
+            } else if status.edits == 0 && status.missing == 0 {
+                return Ok(held_deletions);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if Instant::now() > deadline {
+                let reason = "files on this node keep changing, or are not replicated yet: see `conclave files status`";
+                return Err(FileSyncError::Unavailable(reason.into()));
+            }
+        }
+    }
+
     pub(crate) async fn restore_editable_directory(
         &self,
         root: &FilePath,
@@ -50,6 +79,10 @@ impl FileSync {
             let reason = "only tenant-resources, global-resources and a deployment's directories can return to a time";
             return Err(FileSyncError::Rejected(root.to_string(), reason));
         }
+        let held_deletions = match point.is_dry_run {
+            true => self.status().held_deletions,
+            false => self.settle_local_changes().await?,
+        };
         self.catch_up().await?;
         let state = self.consensus().state().borrow().clone();
         let directory = root.clone();
@@ -83,6 +116,7 @@ impl FileSync {
         }
         let mut report = DirectoryRestore {
             version: None,
+            held_deletions,
             restored: rewind.restored.iter().map(|(path, _)| path.clone()).collect(),
             removed: rewind.removed.iter().map(|(path, _)| path.clone()).collect(),
             unavailable: rewind.unavailable.clone(),

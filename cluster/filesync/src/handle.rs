@@ -103,7 +103,7 @@ pub struct FileSync {
     consensus: SharedStateLog,
     pub(crate) sources: ChunkSources,
     fetcher: BackgroundFetcher,
-    maintenance: Maintenance,
+    pub(crate) maintenance: Maintenance,
     status: Arc<watch::Sender<FilesDetails>>,
     root: PathBuf,
     tasks: Tasks,

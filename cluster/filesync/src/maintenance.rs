@@ -246,8 +246,7 @@ impl Maintenance {
     pub(crate) async fn scrub(&self, pause: Duration) -> Result<ScrubReport, FileSyncError> {
         let _exclusive = self.scrub_lock.lock().await;
         let mut report = ScrubReport::default();
-        let (done, scanned) = oneshot::channel();
-        self.command(ReconcilerCommand::FullScan(done), scanned).await?;
+        self.scan_tree().await?;
         let all = self.store.all();
         let damaged_before = self.store.damaged_count();
         report.chunks = all.len();
@@ -320,6 +319,12 @@ impl Maintenance {
         report.damaged_files = damaged.iter().map(ToString::to_string).collect();
         let (done, repaired) = oneshot::channel();
         self.command(ReconcilerCommand::Repair(damaged, done), repaired).await
+    }
+
+    /// Finds all local changes, and brings back the files whose deletion the mass-delete guard has held.
+    pub(crate) async fn scan_tree(&self) -> Result<(), FileSyncError> {
+        let (done, scanned) = oneshot::channel();
+        self.command(ReconcilerCommand::FullScan(done), scanned).await
     }
 
     async fn command(&self, command: ReconcilerCommand, done: oneshot::Receiver<()>) -> Result<(), FileSyncError> {

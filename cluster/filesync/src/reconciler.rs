@@ -420,6 +420,7 @@ impl Reconciler {
                     }
                 }
                 self.full_scan(tree, started).await?;
+                self.publish_status(tree, |_| {});
                 let _already_gone = done.send(());
             }
             ReconcilerCommand::Published(all) => {

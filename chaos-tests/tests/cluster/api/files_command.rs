@@ -118,3 +118,30 @@ async fn a_whole_directory_is_restored_as_it_was_at_a_time() {
     );
     assert!(rejected.unwrap_err().contains("only tenant-resources"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_undoes_changes_on_disk_that_are_not_replicated() {
+    let test = TestCluster::in_process(1).await;
+    let site = test.cluster.node(1).data_dir.join("resources/global-resources/site");
+    let paths = Vec::from_iter((0..30).map(|number| site.join(number.to_string())));
+    std::fs::create_dir(&site).unwrap();
+    paths.iter().for_each(|path| std::fs::write(path, "first").unwrap());
+    let is_stored = || async {
+        let listed = files(&test, &["ls", "global-resources/site"]).ok()?;
+        (listed["entries"].as_array()?.len() == paths.len()).then_some(())
+    };
+    conclave_chaos_tests::wait_for("the files", std::time::Duration::from_secs(60), is_stored).await;
+    let time = time_between_changes().await;
+    let changes: [&dyn Fn(); 3] = [
+        &|| std::fs::write(&paths[0], "second").unwrap(),
+        &|| std::fs::remove_file(&paths[1]).unwrap(),
+        &|| std::fs::remove_dir_all(&site).unwrap(),
+    ];
+    for change in changes {
+        change();
+        files(&test, &["restore", "global-resources/site", "--to-time", &time]).unwrap();
+        let is_restored = |path| std::fs::read_to_string(path).is_ok_and(|text| text == "first");
+        let are_restored = || async { paths.iter().all(is_restored).then_some(()) };
+        conclave_chaos_tests::wait_for("the restored files", std::time::Duration::from_secs(60), are_restored).await;
+    }
+}

@@ -194,8 +194,15 @@ async fn restore_directory(node: &NodeArgs, path: &str, point: RestorePoint) -> 
     lines.extend(report.removed.iter().map(|path| format!("remove  {path}")));
     let unavailable = |path| format!("! {path} stays as it is, because its version of that time is gone");
     lines.extend(report.unavailable.iter().map(unavailable));
+    if report.held_deletions > 0 {
+        lines.push(format!(
+            "restore {} files that the mass-delete guard has held",
+            report.held_deletions
+        ));
+    }
     lines.push(match report.version {
         Some(version) => format!("{path}: restored to {}, version {version}", point.time),
+        None if report.held_deletions > 0 && !point.is_dry_run => format!("{path}: restored to {}", point.time),
         None => format!("{path}: nothing was changed"),
     });
     node.print_result(&serde_json::to_value(&report)?, &lines.join("\n"));
