@@ -169,3 +169,15 @@ async fn installed_values_that_name_a_deleted_secret_give_way_to_the_current_one
     );
     assert!(api.log(&execution).await.contains("can no longer be evaluated"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scaling_in_removes_an_instance_with_its_installed_values() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    install(&api, false).await;
+    skip_reinstall(&api, "narrow").await;
+    let execution = api
+        .run("app", "scale", json!({"scalable_entity_name": "rule", "delta": -1}))
+        .await;
+    assert_eq!(calls(&api, &execution).await, REPLACEMENT[..2]);
+}

@@ -294,7 +294,10 @@ impl Program {
                     NextAction::Graph(name) if name.ends_with("_rollback") => {
                         uninstall_all(topology, &modified, true, ids)
                     }
-                    _ => uninstall_all(topology, &modified, self.flag("ignore_failure"), ids),
+                    _ => {
+                        let graph = uninstall_all(topology, &modified, self.flag("ignore_failure"), ids)?;
+                        Ok(graph.with_installed_values(topology, |_| true))
+                    }
                 }
             }
             Kind::Heal => heal::graph(parameters, completed, topology, ids),
