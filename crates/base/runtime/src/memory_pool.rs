@@ -31,7 +31,7 @@ pub enum MemoryShortage {
     TooLarge { limit_mb: usize },
 }
 
-/// A budget of memory. One payer can use at most half of it.
+/// A budget of memory. One payer can use at most half of it, and all users together three quarters.
 #[derive(Debug)]
 pub struct MemoryPool {
     total: usize,
@@ -86,7 +86,15 @@ impl MemoryPool {
 
     fn has_space(&self, reserved: &HashMap<Payer, usize>, payer: &Payer, bytes: usize) -> bool {
         let of_payer = reserved.get(payer).copied().unwrap_or_default();
-        of_payer + bytes <= self.total / 2 && reserved.values().sum::<usize>() + bytes <= self.total
+        let is_user = |payer: &Payer| matches!(payer, Payer::User(_));
+        let of_users: usize = reserved
+            .iter()
+            .filter(|(payer, _)| is_user(payer))
+            .map(|(_, bytes)| bytes)
+            .sum();
+        let leaves_space_for_operations = !is_user(payer) || of_users + bytes <= self.total / 4 * 3;
+        let of_all: usize = reserved.values().sum();
+        of_payer + bytes <= self.total / 2 && leaves_space_for_operations && of_all + bytes <= self.total
     }
 
     fn take(&self, payer: &Payer, bytes: usize) -> Result<(), MemoryShortage> {
@@ -136,6 +144,11 @@ impl Reservation {
     /// Fails like [`Self::add`].
     pub fn resize(&self, bytes: usize) -> Result<(), MemoryShortage> {
         self.0.resize(&mut self.0.usage.lock(), bytes)
+    }
+
+    /// Returns whether the request is too small to count.
+    pub fn is_empty(&self) -> bool {
+        self.0.usage.lock().reserved == 0
     }
 
     /// Returns the reason why the reservation has failed to grow, if that has happened.
@@ -212,8 +225,9 @@ mod tests {
         assert_eq!(reserve(1, 5 * MB).err(), Some(MemoryShortage::TooLarge { limit_mb: 4 }));
         let first = reserve(1, 3 * MB).unwrap();
         assert_eq!(reserve(1, 3 * MB).err(), Some(MemoryShortage::Busy));
-        let second = reserve(2, 4 * MB).unwrap();
-        assert_eq!(reserve(3, 2 * MB).err(), Some(MemoryShortage::Busy));
+        let second = reserve(2, 3 * MB).unwrap();
+        assert_eq!(reserve(3, MB).err(), Some(MemoryShortage::Busy));
+        assert_eq!(pool.reserve(Payer::Workers).add(2 * MB), Ok(()));
         assert!(reserve(2, FREE_BYTES).is_ok());
         second.resize(MB).unwrap();
         assert!(reserve(3, 2 * MB).is_ok());

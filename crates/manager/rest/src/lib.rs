@@ -25,6 +25,7 @@ mod object;
 mod openapi;
 mod reply;
 mod request_memory;
+mod reserved_body;
 mod response_objects;
 mod retry;
 mod routes;

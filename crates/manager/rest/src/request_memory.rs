@@ -8,14 +8,16 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::Method;
+use axum::http::header::CONTENT_LENGTH;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use conclave_runtime::{MemoryShortage, Reservation};
+use conclave_runtime::{MemoryShortage, Reservation, Tasks};
 use conclave_services::{Error, Result};
 use futures::StreamExt;
 
 use crate::error::Rejection;
+use crate::reserved_body::reserved_body;
 use crate::state::RestState;
 
 /// The memory that one parsed JSON value takes, with the copies that handlers make.
@@ -74,14 +76,14 @@ pub(crate) async fn serve_read(reservation: Reservation, serve: impl Future<Outp
 /// Lets a GET request that found no memory wait for its turn, and keeps each response's memory reserved.
 pub(crate) async fn limit_reads(State(state): State<RestState>, request: Request, next: Next) -> Response {
     if request.method() != Method::GET || !request.body().is_end_stream() {
-        return keep_reserved(next.run(request).await).await;
+        return keep_reserved(&state.tasks, next.run(request).await).await;
     }
     let (parts, _empty) = request.into_parts();
     let deadline = tokio::time::Instant::now() + TURN_TIMEOUT;
     let mut turn = None;
     loop {
         let request = Request::from_parts(parts.clone(), Body::empty());
-        let response = keep_reserved(next.clone().run(request).await).await;
+        let response = keep_reserved(&state.tasks, next.clone().run(request).await).await;
         let is_busy = response.extensions().get::<MemoryBusy>().is_some();
         let Some(reservation) = response.extensions().get::<Reservation>().filter(|_| is_busy) else {
             return response;
@@ -99,20 +101,8 @@ pub(crate) async fn limit_reads(State(state): State<RestState>, request: Request
     }
 }
 
-/// The bytes of a response, which the server drops once it has sent them.
-struct ReservedBytes {
-    bytes: Bytes,
-    _reservation: Reservation,
-}
-
-impl AsRef<[u8]> for ReservedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 /// Shrinks or grows the reservation of a read to the size of its response, and ties it to the body.
-async fn keep_reserved(mut response: Response) -> Response {
+async fn keep_reserved(tasks: &Tasks, mut response: Response) -> Response {
     // A body of unknown size is a stream.
     if !response.status().is_success() || response.body().size_hint().exact().is_none() {
         return response;
@@ -120,7 +110,7 @@ async fn keep_reserved(mut response: Response) -> Response {
     let Some(reservation) = response.extensions_mut().remove::<Reservation>() else {
         return response;
     };
-    let (parts, body) = response.into_parts();
+    let (mut parts, body) = response.into_parts();
     let bytes = match to_bytes(body, usize::MAX).await {
         Ok(bytes) => bytes,
         Err(error) => return Rejection(Error::internal(error.to_string())).into_response(),
@@ -130,11 +120,11 @@ async fn keep_reserved(mut response: Response) -> Response {
         rejection.extensions_mut().insert(reservation);
         return rejection;
     }
-    let reserved = ReservedBytes {
-        bytes,
-        _reservation: reservation,
-    };
-    Response::from_parts(parts, Bytes::from_owner(reserved).into())
+    if reservation.is_empty() {
+        return Response::from_parts(parts, bytes.into());
+    }
+    parts.headers.insert(CONTENT_LENGTH, bytes.len().into());
+    Response::from_parts(parts, reserved_body(tasks, bytes, reservation))
 }
 
 #[cfg(test)]
@@ -158,16 +148,24 @@ mod tests {
         assert!(read("{}".into()).await.is_ok());
     }
 
-    #[tokio::test]
-    async fn a_response_stays_reserved_until_its_bytes_are_dropped() {
+    #[tokio::test(start_paused = true)]
+    async fn a_response_stays_reserved_until_its_client_has_read_it_or_has_stalled() {
         let pool = MemoryPool::new(8 << 20);
+        let tasks = Tasks::new("test");
         let respond = async || {
             let serve = async { Ok(vec![0_u8; 3 << 20].into_response()) };
-            keep_reserved(serve_read(pool.reserve(Payer::User(1)), serve).await).await
+            keep_reserved(&tasks, serve_read(pool.reserve(Payer::User(1)), serve).await).await
         };
-        let unsent = to_bytes(respond().await.into_body(), usize::MAX).await.unwrap();
-        assert_eq!(respond().await.status(), 503);
-        drop(unsent);
+        let mut slow = respond().await.into_body().into_data_stream();
+        for _ in 0..10 {
+            tokio::time::sleep(Duration::from_secs(20)).await;
+            slow.next().await.unwrap().unwrap();
+            assert_eq!(respond().await.status(), 503);
+        }
+        tokio::time::sleep(Duration::from_secs(61)).await;
+        let complete = to_bytes(respond().await.into_body(), usize::MAX).await.unwrap();
+        assert_eq!(complete.len(), 3 << 20);
+        assert!(slow.next().await.unwrap().is_err());
         assert_eq!(respond().await.status(), 200);
     }
 }
