@@ -267,3 +267,25 @@ async fn the_next_operation_of_a_removed_user_gets_no_secret() {
     let error = admin.finish(&execution["id"]).await["error"].to_string();
     assert!(error.contains("can no longer read secrets"), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_execution_of_a_demoted_user_gets_the_mask() {
+    let test = TestCluster::standalone().await;
+    let admin = test.api(1);
+    let ids = create_objects(&admin, "tenant").await;
+    let (waiting, client) = running_execution(&member(&test, "default_tenant", "user").await).await;
+    let execution = Api(client);
+    let instance = format!("/node-instances/{}", ids["node-instances"].as_str().unwrap());
+    let is_masked = async || {
+        execution.get(&instance).await["runtime_properties"]
+            .to_string()
+            .contains("********")
+    };
+    assert!(!is_masked().await);
+    let demotion = json!({"username": "default_tenant-user", "tenant_name": "default_tenant", "role": "viewer"});
+    admin.send("PATCH /tenants/users", demotion).await;
+    assert!(is_masked().await);
+    let stop = format!("POST /executions/{}", waiting.as_str().unwrap());
+    admin.send(&stop, json!({"action": "kill"})).await;
+    admin.finish(&waiting).await;
+}

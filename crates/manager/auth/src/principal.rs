@@ -225,7 +225,23 @@ impl Principal {
     /// Returns whether the caller sees the properties of a tenant's deployments without a mask.
     #[must_use]
     pub fn sees_all_secrets(&self, tenant: &TenantName) -> bool {
-        self.is_sys_admin() || self.is_execution_in(tenant)
+        self.is_sys_admin() || self.is_execution_in(tenant) && self.can_start_executions(tenant)
+    }
+
+    /// Returns whether the caller's user may start executions in a tenant, and so could let a script read its secrets.
+    #[must_use]
+    pub fn can_start_executions(&self, tenant: &TenantName) -> bool {
+        let in_tenant = self.user.tenants.get(tenant).into_iter().flatten();
+        let can_start = |role: &String| STARTS_EXECUTIONS.iter().any(|to| self.role_has_permission(role, *to));
+        self.user_is_sys_admin() || in_tenant.chain(&self.user.roles).any(can_start)
+    }
+
+    /// Returns whether the caller is an execution that gets the real values of the outputs and capabilities it can see.
+    #[must_use]
+    pub fn is_entitled_execution(&self) -> bool {
+        self.execution
+            .as_ref()
+            .is_some_and(|(_, tenant)| self.can_start_executions(tenant))
     }
 
     /// Returns whether the caller is the code of an execution in this tenant.
@@ -252,9 +268,7 @@ impl Principal {
             Some((_, execution_tenant)) if tenant == Some(execution_tenant) => {
                 let admin_role = self.user_is_sys_admin().then_some("manager");
                 let mut roles = Vec::from_iter(in_tenant.chain(admin_role));
-                let can_start = |role: &str| STARTS_EXECUTIONS.iter().any(|to| self.role_has_permission(role, *to));
-                let system_roles = self.user.roles.iter().map(String::as_str);
-                if roles.iter().copied().chain(system_roles).any(can_start) {
+                if self.can_start_executions(execution_tenant) {
                     roles.push("operations");
                 }
                 roles

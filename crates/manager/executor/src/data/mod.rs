@@ -91,7 +91,7 @@ impl Audience {
         match self {
             Self::Manager | Self::Execution(_) => true,
             Self::Caller(principal) | Self::Published(principal) => {
-                !secret.is_hidden || principal.execution.is_some() || principal.can_access_protected(secret)
+                !secret.is_hidden || principal.is_entitled_execution() || principal.can_access_protected(secret)
             }
             Self::AnyReader => secret.owner_if_protected().is_none(),
         }

@@ -1,9 +1,9 @@
-//! Masks the sources of an evaluation for a user, and adds the secrets that it gives to an execution to the mask of that
-//! execution's deployment.
+//! Masks the sources of an evaluation for a user, and adds the secrets that it gives to an execution to the mask of
+//! that execution's deployment.
 
 use std::sync::atomic::Ordering;
 
-use conclave_auth::{Permission, Principal};
+use conclave_auth::Principal;
 use conclave_blueprint::{BlueprintError, ErrorClass};
 use conclave_model::Username;
 use conclave_store::{MaskSubject, SecretOrigin, SecretRow, StoreError};
@@ -29,7 +29,7 @@ impl DeploymentData {
         Box::pin(async move {
             let principal = match &self.audience {
                 Audience::Caller(principal) if self.depth == 0 => Some(&**principal),
-                Audience::Caller(user) | Audience::Published(user) if user.execution.is_none() => Some(&**user),
+                Audience::Caller(user) | Audience::Published(user) if !user.is_entitled_execution() => Some(&**user),
                 Audience::AnyReader => None,
                 _ => return Ok(None),
             };
@@ -76,27 +76,22 @@ impl DeploymentData {
         })
     }
 
-    /// Rejects the operations of an execution whose user has been deactivated or has left the tenant since its start.
+    /// Rejects the operations of an execution whose user can no longer start one.
     pub(super) fn check_creator_access(&self) -> BoxFuture<'_, Result<(), DataError>> {
         Box::pin(async move {
             if !matches!(self.audience, Audience::Execution(_)) || self.depth > 0 {
                 return Ok(());
             }
-            // Every tenant role has this permission.
-            let reason = match Principal::of_user(&self.store, &self.reader.user).await {
-                Ok(user) => match user.authorize(Permission::ExecutionGet, Some(&self.reader.tenant)) {
-                    Ok(()) => return Ok(()),
-                    Err(forbidden) => forbidden.to_string(),
-                },
+            let name = &self.reader.user;
+            let reason = match Principal::of_user(&self.store, name).await {
+                Ok(user) if user.can_start_executions(&self.reader.tenant) => return Ok(()),
+                Ok(_) => format!("user `{name}` may not start executions in this tenant"),
                 Err(StoreError::Forbidden(reason)) => reason,
                 Err(error) => return Err(error.into()),
             };
             let message = format!("the execution can no longer read secrets or capabilities: {reason}");
-            Err(DataError::Value(BlueprintError::new(
-                ErrorClass::FunctionEvaluation,
-                message,
-                "",
-            )))
+            let error = BlueprintError::new(ErrorClass::FunctionEvaluation, message, "");
+            Err(DataError::Value(error))
         })
     }
 
