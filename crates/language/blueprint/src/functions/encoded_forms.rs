@@ -11,6 +11,7 @@ const UNESCAPED_IN_URLS: [&str; 5] = ["", "-._~", "-._~/", "-._~!*'()", "-._*"];
 const SPECIAL_IN_SHELL: &str = " !\"$&'()*,;<>?[\\]^`{|}";
 /// Shorter pieces of Base64 would occur in unrelated data.
 const MIN_BASE64_BYTES: usize = 8;
+const MAX_OVERLAPPING_BYTES: usize = 256;
 /// The line lengths of the programs `openssl` and `base64`.
 const BASE64_LINE_LENGTHS: [usize; 2] = [64, 76];
 
@@ -63,6 +64,19 @@ pub(super) fn base64_encoded(text: &str) -> Vec<String> {
         let lines = independent.as_bytes().chunks(length);
         forms.extend(lines.map(|line| String::from_utf8_lossy(line).into_owned()));
     }
+    forms.extend(pieces_between_line_breaks(text));
     forms.retain(|form| form.len() >= MIN_BASE64_BYTES);
     forms
+}
+
+/// Returns pieces of the encoded text that are short enough to fit between line breaks, wherever those fall. Lines end
+/// after a group of four characters. The pieces of a long text do not overlap, so that its mask stays small.
+fn pieces_between_line_breaks(text: &str) -> Vec<String> {
+    let (piece_bytes, step) = if text.len() <= MAX_OVERLAPPING_BYTES {
+        (6, 1)
+    } else {
+        (12, 4)
+    };
+    let pieces = text.as_bytes().windows(piece_bytes).step_by(step);
+    pieces.map(|piece| STANDARD.encode(piece)).collect()
 }

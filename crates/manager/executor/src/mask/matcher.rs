@@ -127,6 +127,11 @@ impl Matcher {
         16 * OVERHEAD + secrets + patterns + prefixes
     }
 
+    /// Returns false if [`replace_all`] would find nothing of this matcher in any part of the text.
+    pub(super) fn may_match(&self, text: &str) -> bool {
+        self.notice.is_some() || text.contains(CUT_MARKER) || self.matches(text).next().is_some()
+    }
+
     /// Returns the index and the value of the secret of each match.
     pub(super) fn secrets_in<'m>(&'m self, text: &str) -> impl Iterator<Item = (usize, &'m SecretValue)> {
         self.matches(text)
@@ -257,6 +262,23 @@ mod tests {
             assert_eq!(*mask.text(format!("[...]{end}>")), "[...]********>");
         }
         assert_eq!(*mask.text("[...]>plain<[...]".into()), "[...]>plain<[...]");
+    }
+
+    #[test]
+    fn base64_is_masked_wherever_its_lines_end() {
+        use base64::Engine;
+        let secret = "correct-horse-battery-staple-and-a-few-more-words-that-need-two-lines";
+        let mask = mask_of(&[secret]);
+        for prefix in 0..60 {
+            let encoded = base64::engine::general_purpose::STANDARD.encode("u".repeat(prefix) + secret);
+            let lines = encoded
+                .as_bytes()
+                .chunks(76)
+                .map(|line| String::from_utf8_lossy(line).into_owned());
+            let shown: String = lines.map(|line| mask.text(line).replace('*', "")).collect();
+            // A group of four characters can be left at each end of the secret, and alone on a line.
+            assert!(shown.len() <= prefix * 4 / 3 + 16, "{prefix}: {shown}");
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Masks what a reader may not see in properties, where plugins store secrets and the manager stores the install links
 //! of agents.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 
 use conclave_auth::{Permission, Principal};
@@ -85,9 +86,13 @@ impl PropertyMask {
 
     /// Returns false if [`Self::apply`] would change nothing in the value with this JSON text.
     pub fn may_change(&self, json: &str) -> bool {
-        self.has_secrets()
-            || json.contains(execution_token::PREFIX)
+        if json.contains(execution_token::PREFIX)
             || self.hides_install_tokens && !InstallToken::find_all(json).is_empty()
+        {
+            return true;
+        }
+        let matches = |text: Cow<'_, str>| self.secrets.matchers.iter().any(|matcher| matcher.may_match(&text));
+        self.has_secrets() && without_escapes(json).is_none_or(matches)
     }
 
     /// Masks a value whose functions are yet to be evaluated. The names that they look up stay as they are.
@@ -114,6 +119,27 @@ impl PropertyMask {
         self.apply(&mut shown);
         shown == *stored || restore(written, &shown, stored)
     }
+}
+
+/// Returns JSON with the escapes in its strings decoded, or `None` if it has a rare one.
+fn without_escapes(json: &str) -> Option<Cow<'_, str>> {
+    let mut decoded = String::new();
+    let mut rest = json;
+    while let Some((before, after)) = rest.split_once('\\') {
+        decoded.push_str(before);
+        decoded.push(match after.chars().next()? {
+            'n' => '\n',
+            'r' => '\r',
+            't' => '\t',
+            literal @ ('"' | '\\' | '/') => literal,
+            _ => return None,
+        });
+        rest = &after[1..];
+    }
+    Some(match decoded.is_empty() {
+        true => Cow::Borrowed(json),
+        false => Cow::Owned(decoded + rest),
+    })
 }
 
 fn restore(written: &mut Value, shown: &Value, stored: &Value) -> bool {
@@ -155,6 +181,21 @@ mod tests {
 
     use super::super::tests::mask_of;
     use super::*;
+
+    #[test]
+    fn the_search_in_json_text_finds_secrets_with_escapes() {
+        for secret in ["a\"b\"c", "a\\b\\c", "a\nb\tc", "a\u{1}b\u{1}c", "plain"] {
+            let mask = PropertyMask {
+                secrets: mask_of(&[secret]),
+                hides_install_tokens: true,
+            };
+            assert!(
+                mask.may_change(&json!({"key": format!("<{secret}>")}).to_string()),
+                "{secret}"
+            );
+            assert!(!mask.may_change(&json!({"key": "\"other\"\n"}).to_string()), "{secret}");
+        }
+    }
 
     #[test]
     fn masked_numbers_and_keys_survive_a_write_unless_they_were_moved() {

@@ -15,6 +15,9 @@ use serde_json::Value;
 pub use self::object_mask::ObjectMask;
 use crate::{Error, Result, Session};
 
+/// Other tasks get the thread after each object of this size.
+const LARGE_OBJECT_BYTES: usize = 16 << 10;
+
 /// The positions of objects in a page, by the owner of their mask.
 type Groups = HashMap<MaskSubject, Vec<usize>>;
 
@@ -60,9 +63,12 @@ impl Session {
         for (subject, mask) in subjects.iter().zip(masks) {
             for position in &to_mask[subject] {
                 let object = &mut objects[*position];
-                if mask.may_change(&object.0) {
-                    kind.visit(object, &mut |value| mask.apply(value)).map_err(malformed)?;
-                    tokio::task::yield_now().await;
+                let is_large = object.0.len() > LARGE_OBJECT_BYTES;
+                kind.visit(object, &|text| mask.may_change(text), &mut |value| mask.apply(value))
+                    .map_err(malformed)?;
+                match is_large {
+                    true => tokio::task::yield_now().await,
+                    false => tokio::task::coop::consume_budget().await,
                 }
             }
         }
@@ -83,7 +89,7 @@ impl Session {
             for position in &revealed[&subject] {
                 let mut values = Vec::new();
                 let mut object = objects[*position].clone();
-                kind.visit(&mut object, &mut |value| values.push(value.take()))
+                kind.visit(&mut object, &|_| true, &mut |value| values.push(value.take()))
                     .map_err(malformed)?;
                 recorder.record_received(&sender, &Vec::from_iter(&values)).await?;
             }
@@ -117,7 +123,7 @@ impl Session {
             && self.secret_recorder().contains_protected(*execution, value).await?
         {
             return Err(Error::bad_request(format!(
-                "{field}: every user of the tenant could read the hidden or private secret in this value; use get_secret"
+                "{field}: all users of the tenant could read the hidden or private secret in it; use get_secret"
             )));
         }
         Ok(())

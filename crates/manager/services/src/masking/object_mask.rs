@@ -2,6 +2,7 @@
 //! module does no I/O.
 
 use std::any::TypeId;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use conclave_model::{DeploymentId, TenantName, schema_of};
@@ -112,13 +113,27 @@ impl ObjectMask {
         Ok(subject.map(|subject| (owner.tenant_name, subject)))
     }
 
-    /// Passes each masked part of an object to `visit`, and keeps its changes. Only one field is parsed at a time.
-    pub(super) fn visit(&self, object: &mut JsonText, visit: &mut dyn FnMut(&mut Value)) -> serde_json::Result<()> {
-        let mut fields: BTreeMap<String, Box<RawValue>> = serde_json::from_str(&object.0)?;
-        for (name, text) in fields.iter_mut().filter(|(name, _)| self.covers(name)) {
-            let mut value = serde_json::from_str(text.get())?;
-            self.fields.get(name).unwrap_or(&Rule::Masked).visit(&mut value, visit);
-            *text = to_raw_value(&value)?;
+    /// Passes each masked part of an object to `visit`, and keeps its changes. Only one field is parsed at a time, and
+    /// only if `is_relevant` accepts its text.
+    pub(super) fn visit(
+        &self,
+        object: &mut JsonText,
+        is_relevant: &dyn Fn(&str) -> bool,
+        visit: &mut dyn FnMut(&mut Value),
+    ) -> serde_json::Result<()> {
+        if !is_relevant(&object.0) {
+            return Ok(());
+        }
+        let stored: BTreeMap<String, &RawValue> = serde_json::from_str(&object.0)?;
+        let mut fields = BTreeMap::new();
+        for (name, text) in stored {
+            let mut shown = Cow::Borrowed(text);
+            if self.covers(&name) && is_relevant(text.get()) {
+                let mut value = serde_json::from_str(text.get())?;
+                self.fields.get(&name).unwrap_or(&Rule::Masked).visit(&mut value, visit);
+                shown = Cow::Owned(to_raw_value(&value)?);
+            }
+            fields.insert(name, shown);
         }
         object.0 = serde_json::to_string(&fields)?;
         Ok(())
@@ -191,7 +206,8 @@ mod tests {
 
     fn masked(mask: &ObjectMask, object: &Value) -> Value {
         let mut text = JsonText(object.to_string());
-        mask.visit(&mut text, &mut |value| *value = "masked".into()).unwrap();
+        mask.visit(&mut text, &|_| true, &mut |value| *value = "masked".into())
+            .unwrap();
         text.decode().unwrap()
     }
 
