@@ -129,6 +129,7 @@ async fn audit_entries_name_indirect_changes_and_exports() {
     admin
         .send("DELETE /deployment-groups/all?delete_deployments=true", json!({}))
         .await;
+    admin.send("PUT /secrets/exported", json!({"value": "text"})).await;
     admin.get("/secrets/share/export?_passphrase=confidential").await;
 
     let entries = admin.list("/audit").await;
@@ -142,5 +143,50 @@ async fn audit_entries_name_indirect_changes_and_exports() {
     }
     let names_execution = |changes: &serde_json::Value| changes["affected"] == json!({"executions": [install["id"]]});
     assert!(changes_of("delete").iter().any(names_execution), "{entries:#?}");
-    assert_eq!(changes_of("export"), [json!({"_passphrase": "(hidden)"})]);
+    assert_eq!(
+        changes_of("export"),
+        [json!({"_passphrase": "(hidden)", "affected": {"secrets": ["exported"]}})]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn audit_entries_name_the_members_schedules_and_executions_that_a_request_reaches() {
+    let test = TestCluster::standalone().await;
+    let admin = test.api(1);
+    admin.deploy("app", BLUEPRINT, &[]).await;
+    admin.send("PUT /sites/berlin", json!({})).await;
+    admin
+        .send("POST /deployments/app/set-site", json!({"site_name": "berlin"}))
+        .await;
+    let schedule = json!({"workflow_id": "install", "since": "2099-01-01T00:00:00.000Z", "count": 1});
+    admin
+        .send("PUT /execution-schedules/later?deployment_id=app", schedule)
+        .await;
+    let affected_by = async |request: &str, body| {
+        let response = admin.send(request, body).await;
+        let entry = admin.list("/audit?order_by=id&desc=true&size=1").await.remove(0);
+        (response, entry["changes"]["affected"].clone())
+    };
+    let rule = json!({"key": "blueprint_id", "values": ["app"], "operator": "any_of", "type": "attribute"});
+    let by_filter = json!({"filter_rules": [rule]});
+    for (request, body) in [
+        ("PUT /deployment-groups/all", by_filter.clone()),
+        ("PUT /deployment-groups/all", json!({"labels": [{"env": "prod"}]})),
+        ("PATCH /deployment-groups/all", json!({"remove": by_filter})),
+        ("DELETE /sites/berlin", json!({})),
+    ] {
+        assert_eq!(
+            affected_by(request, body).await.1["deployments"],
+            json!(["app"]),
+            "{request}"
+        );
+    }
+    let (_, affected) = affected_by("DELETE /deployments/app", json!({})).await;
+    assert_eq!(affected, json!({"execution_schedules": ["later"]}));
+    let new_member = json!({"blueprint_id": "app", "new_deployments": [{}]});
+    let (group, affected) = affected_by("PUT /deployment-groups/all", new_member).await;
+    assert_eq!(affected["deployments"], group["deployment_ids"]);
+    let start = json!({"deployment_group_id": "all", "workflow_id": "install"});
+    let (group, affected) = affected_by("POST /execution-groups", start).await;
+    assert_eq!(affected["executions"], group["execution_ids"]);
 }

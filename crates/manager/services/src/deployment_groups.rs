@@ -1,11 +1,13 @@
 //! Deployment groups, including the creation of new deployments in a group.
 
+use std::collections::BTreeSet;
+
 use conclave_auth::Permission;
 use conclave_model::{
     ChangeGroupMembers, DeleteDeploymentGroup, Deployment, DeploymentGroup, DeploymentGroupId, DeploymentId,
     DeploymentSettings, ErrorCode, GroupIds, MemberSelection, New, NewGroupMember, PutDeploymentGroup, non_empty,
 };
-use conclave_store::{GroupChange, GroupMembers, ListQuery};
+use conclave_store::{GroupChange, GroupMembers, ListQuery, Resource};
 use uuid::Uuid;
 
 use crate::deployment_factory::DeploymentFactory;
@@ -46,12 +48,15 @@ impl Session {
         };
         let session = self.clone();
         let write = async move {
+            let former_members = session.member_ids(&id).await?;
             session
                 .store
                 .deployment_group_put(&session.writable_tenant()?, &id, &change)
                 .await?;
             session.create_members(&id, request.new_deployments).await?;
-            session.read(&id).await
+            let group = session.read(&id).await?;
+            session.note_changed_members(former_members, &group, change.labels.is_some());
+            Ok(group)
         };
         on_blocking_pool(write).await
     }
@@ -67,14 +72,34 @@ impl Session {
         let removed = self.resolve_members(request.remove).await?.unwrap_or_default();
         let session = self.clone();
         let write = async move {
+            let former_members = session.member_ids(&id).await?;
             session
                 .store
                 .deployment_group_members_change(&target, &added, &removed)
                 .await?;
             session.create_members(&id, request.add.new_deployments).await?;
-            session.get(id).await
+            let group = session.get(id).await?;
+            session.note_changed_members(former_members, &group, false);
+            Ok(group)
         };
         on_blocking_pool(write).await
+    }
+
+    async fn member_ids(&self, id: &DeploymentGroupId) -> Result<BTreeSet<DeploymentId>> {
+        let own = ListQuery::all(self.scope()).with("tenant_name", self.tenant()?);
+        let group = self.store.find::<DeploymentGroup>(&own.with("id", id)).await?.pop();
+        Ok(group.into_iter().flat_map(|group| group.deployment_ids).collect())
+    }
+
+    /// Adds the deployments that have joined or left a group, or have got its labels, to the audit entry.
+    fn note_changed_members(&self, former: BTreeSet<DeploymentId>, group: &DeploymentGroup, has_new_labels: bool) {
+        let current = BTreeSet::from_iter(group.deployment_ids.iter().cloned());
+        match has_new_labels {
+            true => self.affected.add_all(Resource::DEPLOYMENTS, former.union(&current)),
+            false => self
+                .affected
+                .add_all(Resource::DEPLOYMENTS, former.symmetric_difference(&current)),
+        }
     }
 
     pub async fn deployment_group_delete(&self, id: DeploymentGroupId, request: DeleteDeploymentGroup) -> Result<()> {

@@ -8,7 +8,9 @@ use conclave_model::{
     CreateDeployment, DeleteDeployment, Deployment, DeploymentId, ErrorCode, Execution, ExecutionAction,
     ExecutionStatus, GetDeploymentOptions, New, SetSite, SiteName, UpdateDeployment, non_empty,
 };
-use conclave_store::{DeploymentChange, ResourceWithFiles, StoreError, WritableResource, request_transaction};
+use conclave_store::{
+    DeploymentChange, ListQuery, Resource, ResourceWithFiles, StoreError, WritableResource, request_transaction,
+};
 
 use crate::deployment_factory::display_name;
 use crate::labels::{Labels, add_protection_marker};
@@ -162,6 +164,13 @@ impl Session {
             // This wait precedes all deletions, so that it holds none of their locks.
             self.end_waiting_commits(&targets).await?;
         }
+        let mut of_targets = ListQuery::all(self.scope()).with("tenant_name", self.tenant()?);
+        let target_ids = targets.iter().map(|target| target.id().to_string());
+        of_targets
+            .equal
+            .push(("deployment_id".to_owned(), target_ids.collect()));
+        let schedules = self.matching_ids(Resource::SCHEDULES, of_targets).await?;
+        self.affected.add_all(Resource::SCHEDULES, schedules);
         for target in &targets {
             let deleted = self.store.deployment_delete(target, is_forced).await;
             deleted.map_err(|error| Error::from(error).conflict_as(ErrorCode::DependentExists))?;

@@ -188,7 +188,9 @@ impl Session {
             GROUP_UPDATE_WORKFLOW => self.update_all(&request).await?,
             _ => self.executor.group_start(&request).await?,
         };
-        self.get(ExecutionGroupId(id)).await
+        let group: ExecutionGroup = self.get(ExecutionGroupId(id)).await?;
+        self.affected.add_all(Resource::EXECUTIONS, &group.execution_ids);
+        Ok(group)
     }
 
     /// Checks that the caller may change a group and all of its executions.

@@ -48,6 +48,7 @@ impl Session {
                     None => text,
                 });
             }
+            self.affected.add(&secret.key);
             let metadata = listed
                 .get(&(secret.tenant.clone(), secret.key.clone()))
                 .filter(|_| options._include_metadata);

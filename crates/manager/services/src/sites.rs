@@ -1,7 +1,7 @@
 //! Sites, which are the locations of deployments.
 
 use conclave_model::{CreateSite, New, Site, SiteName, UpdateSite};
-use conclave_store::{Location, NewSite, SiteChange};
+use conclave_store::{ListQuery, Location, NewSite, Resource, SiteChange};
 
 use crate::{Error, Result, Session};
 
@@ -33,6 +33,9 @@ impl Session {
 
     pub async fn site_delete(&self, name: SiteName) -> Result<Site> {
         let target = self.modifiable(&name).await?;
+        let at_site = ListQuery::all(self.scope()).with("site_name", &name);
+        let detached = self.matching_ids(Resource::DEPLOYMENTS, at_site).await?;
+        self.affected.add_all(Resource::DEPLOYMENTS, detached);
         let site = self.get(name).await?;
         self.store.site_delete(&target).await?;
         Ok(site)
