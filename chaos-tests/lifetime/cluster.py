@@ -154,7 +154,14 @@ class Cluster:
             situations = self.availability.situations_since(started)
             for machine in (node, peer or node):
                 error = result.output + result.error
-                refusal = Refusal(arguments, machine.name, error, self.is_previous_release, self._new_members())
+                refusal = Refusal(
+                    arguments,
+                    machine.name,
+                    error,
+                    self.is_previous_release,
+                    self._new_members(),
+                    self.has_stranded_agents,
+                )
                 if reason := known_reason(refusal, situations):
                     raise NoEffect(f"`{command_of(arguments)}` was refused, and {reason}")
             if started > first_start + RETRY_SECONDS:

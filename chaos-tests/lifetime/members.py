@@ -60,8 +60,12 @@ def replace(cluster: Cluster, old: Node, peer: Node) -> None:
 
 def remove(cluster: Cluster, node: Node, peer: Node, options: str = "") -> None:
     """Removes a node with a command on the peer, which may be the node itself."""
+    # The operator reinstalls such agents at the next check anyway.
+    if cluster.has_stranded_agents:
+        options += " --strand-agents"
     with _may_be_removed(cluster, node):
-        cluster.require(peer, "cluster leave" if peer is node else f"cluster remove {node.name} {options}".strip())
+        command = "cluster leave" if peer is node else f"cluster remove {node.name}"
+        cluster.require(peer, " ".join([command, *options.split()]))
         retire(cluster, node)
 
 

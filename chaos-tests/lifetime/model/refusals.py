@@ -19,6 +19,8 @@ class Refusal:
     is_previous_release: bool = False
     # The members that may have been unable to copy the metric history since they joined.
     new_members: frozenset[str] = frozenset()
+    # An earlier step has left the agents without a known address, and the operator has not reinstalled them yet.
+    has_stranded_agents: bool = False
 
     @property
     def named_nodes(self) -> set[str]:
@@ -117,6 +119,12 @@ REASONS = [
     Reason("the backup target has failed", "backup|database upgrade|secrets rotate-key", _has_fault("target")),
     Reason("the name server has failed", "cluster (join|set-addresses)", _has_fault("name-server")),
     Reason("the agents are cut off", f"{REMOVALS}|{ROTATIONS}", _has_fault("cut-off-hosts|kill-host"), "agent"),
+    Reason(
+        "the agents are stranded",
+        f"{REMOVALS}|{ROTATIONS}",
+        lambda refusal, _: refusal.has_stranded_agents,
+        "agents have not acknowledged",
+    ),
     Reason("the metrics cannot be copied", REMOVALS, _has_fault("influxdb"), "metric"),
     Reason(ONLY_METRIC_HISTORY, REMOVALS, _leaves_only_new_members, "metric history"),
     Reason("a server of a node has failed", RESTARTS, lambda _, situation: situation.affected),
