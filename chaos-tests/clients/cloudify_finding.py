@@ -91,6 +91,7 @@ def check_parts(admin):
     assert list(groups.list(deployment_id="bed1", constraints={"name_pattern": {"starts_with": "x"}})) == []
     refused(400, "bad_parameters_error", lambda: groups.list())
     (found,) = admin.next.deployments.capabilities.list("bed1", constraints={"name_pattern": {"starts_with": "so"}})
+    assert found.pop("tenant_name") == "default_tenant", found
     assert found == {"deployment_id": "bed1", "capabilities": [{"soil": {"value": "clay"}}]}, found
     (found,) = admin.next.nodes.types.list(deployment_id="bed1", node_type="root")
     assert found.type == "cloudify.nodes.Root"
