@@ -111,8 +111,12 @@ def drill(step: Context) -> None:
     if step.node not in step.cluster.members:
         raise NoEffect("the node is no longer a member")
     fault = step.random.choice(["switchover", "kill-database", "freeze", "cut"])
-    with step.impairing(Effect.NODE, [step.node]):
-        run_anywhere(step, f"drill {fault}:{{node}} --yes --max-pause 60")
+    target = step.node
+    if fault == "switchover" and target is step.cluster.primary():
+        # A switchover to the active node has no effect, which fails the drill.
+        target = next((node for node in step.cluster.members if node is not target), target)
+    with step.impairing(Effect.NODE, [target]):
+        run_anywhere(step, f"drill {fault}:{target.name} --yes --max-pause 60")
 
 
 @action(name="change-virtual-ip")
