@@ -36,6 +36,14 @@ name=$(ctx operation name)
 [ "${name##*.} $range" != "$fails" ] || exit 1
 [ "${name##*.}" = start ] || ctx logger info "call: ${name##*.} $(ctx node properties range) $range"
 "#;
+const RUN_PYTHON: &str = r#"from cloudify import ctx
+from cloudify.state import ctx_parameters
+
+name = ctx.operation.name.split(".")[-1]
+if name != "start":
+    ctx.logger.info("call: %s %s %s", name, ctx.node.properties["range"], ctx_parameters["range"])
+ctx.instance.runtime_properties.get("unused")
+"#;
 const UNLINK: &str = r#"#!/bin/sh
 ctx logger info "call: unlink $(ctx source node properties range) $range"
 "#;
@@ -94,6 +102,20 @@ async fn every_reinstall_uninstalls_with_the_installed_values() {
             assert_eq!(rule(&api).await["system_properties"].get("installed_values"), None);
         }
     }
+}
+
+/// Python code does not take its node from the operation's call. It reads the node while it runs, as plugins do.
+#[tokio::test(flavor = "multi_thread")]
+async fn python_code_reads_the_installed_properties_of_its_node() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    let blueprint = BLUEPRINT.replace("run.sh", "run.py");
+    let files = [("run.py", RUN_PYTHON), ("unlink.sh", UNLINK)];
+    api.upload("app", &blueprint, &files).await;
+    api.send("PUT /deployments/app", json!({"blueprint_id": "app"})).await;
+    api.run("app", "install", json!({})).await;
+    let execution = update(&api, json!({"inputs": {"range": "narrow"}})).await;
+    assert_eq!(calls(&api, &execution).await, REPLACEMENT);
 }
 
 #[tokio::test(flavor = "multi_thread")]

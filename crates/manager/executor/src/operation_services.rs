@@ -211,7 +211,7 @@ impl OperationServices for ManagerOperationServices {
 
     async fn instances(&self, ids: &[String]) -> Result<Vec<NodeWithInstance>, ServiceError> {
         match self.data.get() {
-            Some(data) => retry_on_unavailable(|| data.instances_with_nodes(ids))
+            Some(data) => retry_on_unavailable(|| data.instances_for_task(ids, &self.task))
                 .await
                 .map_err(to_service_error),
             None => Ok(Vec::new()),

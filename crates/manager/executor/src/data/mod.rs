@@ -29,7 +29,7 @@ use conclave_store::InstanceRow;
 use conclave_store::{ClaimedExecution, DeploymentInfo, SecretRow, Store, StoreError, StoredBlueprint, TenantUser};
 use conclave_types::InstallToken;
 use conclave_types::{ExecutionId, OperationId};
-use conclave_workflow::OperationTask;
+use conclave_workflow::{InstalledValues, OperationTask};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
@@ -423,13 +423,40 @@ impl DeploymentData {
         Ok(call)
     }
 
-    /// Returns node instances with their nodes, as operations see them. Instances that no longer exist are omitted.
+    /// Returns node instances with their nodes, as the operation `task` sees them. A Python plugin reads its node this
+    /// way, so the node must have the same installed values as in the operation's call.
     ///
     /// # Errors
     /// [`DataError::Value`] if a property cannot be evaluated.
-    pub(crate) async fn instances_with_nodes(&self, ids: &[String]) -> Result<Vec<NodeWithInstance>, DataError> {
+    pub(crate) async fn instances_for_task(
+        &self,
+        ids: &[String],
+        task: &OperationTask,
+    ) -> Result<Vec<NodeWithInstance>, DataError> {
+        let installed = task.installed_values.as_deref();
+        match self.instances_with_nodes(ids, installed).await {
+            // Previous values can refer to a node or a secret that no longer exists. The call has warned about it.
+            Err(DataError::Value(_)) if installed.is_some() => Box::pin(self.instances_with_nodes(ids, None)).await,
+            result => result,
+        }
+    }
+
+    /// Returns node instances with their nodes. Instances that no longer exist are omitted.
+    ///
+    /// # Errors
+    /// [`DataError::Value`] if a property cannot be evaluated.
+    pub(crate) async fn instances_with_nodes(
+        &self,
+        ids: &[String],
+        installed: Option<&InstalledValues>,
+    ) -> Result<Vec<NodeWithInstance>, DataError> {
+        let nodes = self.nodes().await?;
+        let previous_nodes = installed.map(|installed| installed_nodes(nodes, installed));
         let mut cache = self.new_cache();
-        cache.set_nodes(self.nodes().await?);
+        cache.set_nodes(nodes);
+        if let Some((nodes, installed)) = previous_nodes.as_ref().zip(installed) {
+            cache.use_installed(nodes, installed);
+        }
         let found = self.store.instances_with_hosts(&self.facts, ids).await?;
         let exists = |id: &&String| found.iter().any(|row| row.id == **id);
         let existing: Vec<String> = ids.iter().filter(exists).cloned().collect();

@@ -76,7 +76,7 @@ impl Executor {
         )
         .await?;
         let host = data
-            .instances_with_nodes(&[host.to_owned()])
+            .instances_with_nodes(&[host.to_owned()], None)
             .await?
             .pop()
             .ok_or_else(missing)?;

@@ -100,7 +100,7 @@ impl Executor {
                         other => StoreError::Illegal(other.to_string()).into(),
                     });
             }
-            TaskRequest::Instances(ids) => json!(attempt.data().await?.instances_with_nodes(&ids).await?),
+            TaskRequest::Instances(ids) => json!(attempt.data().await?.instances_for_task(&ids, &attempt.task).await?),
             TaskRequest::Update(id, version, properties) => {
                 let ends = attempt.task.relationship.as_ref();
                 if id != attempt.task.instance && ends.is_none_or(|ends| id != ends.source && id != ends.target) {
