@@ -36,25 +36,50 @@ fn is_damaged(index: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
+/// Makes the server write to a new segment of each shard's write-ahead log, by adding an empty one.
+///
+/// InfluxDB 1.6 seeks to the end of the last segment before it truncates that segment's damaged end. Its next write
+/// then leaves a gap, and each later start discards all points after the gap.
+pub(crate) fn start_new_wal_segments(server_dir: &Path) -> io::Result<()> {
+    for shard in shards(&server_dir.join("wal"))? {
+        let files = entries(&shard)?;
+        let segments = files.iter().filter_map(|file| Some((wal_segment_number(file)?, file)));
+        // An empty segment remains after a start that has failed. The server removes only the last one.
+        if let Some((number, last)) = segments.max()
+            && last.symlink_metadata()?.len() > 0
+        {
+            File::create_new(shard.join(format!("_{:05}.wal", number + 1)))?;
+        }
+    }
+    Ok(())
+}
+
+fn wal_segment_number(file: &Path) -> Option<u64> {
+    let name = file.file_name()?.to_str()?;
+    let digits = name.strip_prefix('_')?.strip_suffix(".wal")?;
+    digits.parse::<u32>().ok().map(u64::from)
+}
+
 /// Returns whether there are shards without the catalog that assigns them to databases. The server would number new
 /// shards from 1 again, and so give one tenant the shard of another.
 pub(crate) fn lacks_catalog(server_dir: &Path) -> io::Result<bool> {
-    Ok(!server_dir.join("meta/meta.db").try_exists()? && !shards(server_dir)?.is_empty())
+    Ok(!server_dir.join("meta/meta.db").try_exists()? && !shards(&server_dir.join("data"))?.is_empty())
 }
 
 /// Returns the files of points that the server has found unreadable during a start. It runs without them.
 pub(crate) fn rejected_point_files(server_dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut rejected = Vec::new();
-    for shard in shards(server_dir)? {
+    for shard in shards(&server_dir.join("data"))? {
         let files = entries(&shard)?.into_iter();
         rejected.extend(files.filter(|file| file.extension().is_some_and(|extension| extension == "bad")));
     }
     Ok(rejected)
 }
 
-fn shards(server_dir: &Path) -> io::Result<Vec<PathBuf>> {
+/// Returns the shards' directories under the server's directory `data` or `wal`.
+fn shards(root: &Path) -> io::Result<Vec<PathBuf>> {
     let mut shards = Vec::new();
-    for database in entries(&server_dir.join("data"))? {
+    for database in entries(root)? {
         shards.extend(entries(&database.join("autogen"))?);
     }
     Ok(shards)

@@ -30,6 +30,7 @@ impl Metrics {
         }
         self.note_missing_history()?;
         damage::remove_damaged_indexes(dir)?;
+        damage::start_new_wal_segments(dir)?;
         Ok(matches!(preparation, Preparation::Trial(_)))
     }
 

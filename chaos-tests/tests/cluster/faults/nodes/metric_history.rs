@@ -147,6 +147,36 @@ async fn metrics_survive_a_power_cut_that_zeroes_the_series_index() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; it needs a complete node"]
+async fn metrics_that_follow_a_damaged_write_ahead_log_survive_the_next_restart() {
+    let test = TestCluster::one().await;
+    let api = test.api(1);
+    let wait_for_server = || wait_for("InfluxDB", TIMEOUT, || query(&api, "_managers", "SHOW MEASUREMENTS"));
+    wait_for_server().await;
+    write_points(&test, "earlier value=7");
+    test.stop(1).await;
+    let list = |dir: std::path::PathBuf| dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let databases = list(test.cluster.node(1).data_dir.join("influxdb/wal"));
+    let shards = databases.flat_map(|database| list(database.join("autogen")));
+    let segments: Vec<_> = shards.flat_map(list).collect();
+    assert!(!segments.is_empty());
+    for segment in segments {
+        let file = std::fs::File::options().write(true).open(segment).unwrap();
+        file.set_len(file.metadata().unwrap().len() + 4096).unwrap();
+    }
+
+    test.cluster.start(1).await.unwrap();
+    wait_for_server().await;
+    write_points(&test, "later value=8");
+    test.stop(1).await;
+    test.cluster.start(1).await.unwrap();
+    for (statement, value) in [("SELECT value FROM earlier", 7.0), ("SELECT value FROM later", 8.0)] {
+        let series = wait_for(statement, TIMEOUT, || query(&api, "_managers", statement)).await;
+        assert_eq!(series[0]["values"][0][1].as_f64(), Some(value), "{statement}: {series}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended suite `damaged-servers`; it needs two complete nodes"]
 async fn a_node_gives_up_damaged_metrics_and_copies_them_again() {
     let test = TestCluster::one().await;
