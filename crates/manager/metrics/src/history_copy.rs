@@ -1,9 +1,8 @@
-//! Copies the earlier metrics from another node into a new InfluxDB (docs/applications/metrics.md#new-nodes).
+//! Copies the earlier metrics from the other nodes into a new InfluxDB (docs/applications/metrics.md#new-nodes).
 //!
 //! A progress file exists from before InfluxDB's first start until the end of the copy. Any step can be
 //! repeated, because a point that is written twice is stored once.
 
-use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,11 +15,11 @@ use conclave_operations::ApiAccess;
 use conclave_runtime::job::{self, Job, Round, RoundError, RoundResult, Work};
 use conclave_runtime::{Tasks, clock, compute, durable};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use crate::history_merge::{PointOrigin, missing_lines};
 use crate::history_protocol::{
-    Batch, HISTORY_PATH, HistoryRequest, Inventory, PASSWORD_PURPOSE, SourceChoice, TimeRange, choose_source,
+    Batch, CopiedShard, CopyProgress, HISTORY_PATH, HistoryRequest, Inventory, PASSWORD_PURPOSE, TimeRange, must_wait,
 };
 use crate::rollup::{MINUTE, ROLLUP_MINUTES};
 use crate::scrape::MANAGERS_KEY;
@@ -35,14 +34,6 @@ const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(90);
 const ROUND_ALLOWANCE: Duration = Duration::from_secs(300);
 const MEASUREMENTS_PER_BATCH: usize = 40;
-
-/// The content of the progress file.
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct CopyProgress {
-    /// The time in milliseconds from which this node has received all points itself.
-    until: Option<i64>,
-    copied: BTreeSet<TimeRange>,
-}
 
 impl CopyProgress {
     /// Reads the file. If it is missing or damaged, the copy starts again.
@@ -93,8 +84,17 @@ impl Metrics {
             metrics: Arc::clone(self),
             server_state: self.influx.state.subscribe(),
             transfer: None,
+            started_transfers: 0,
         };
         tasks.spawn_job(job, copy);
+    }
+
+    fn origin_of(&self, range: &TimeRange) -> PointOrigin {
+        if range.database == self.influx.database_name(MANAGERS_KEY) {
+            PointOrigin::Managers
+        } else {
+            PointOrigin::Hosts
+        }
     }
 
     async fn store_history_progress(&self, progress: &CopyProgress) -> Result<(), RoundError> {
@@ -139,6 +139,8 @@ struct HistoryCopy {
     server_state: watch::Receiver<ServerState>,
     /// A failure discards the transfer, so that the next round chooses a source again.
     transfer: Option<Transfer>,
+    /// This count rotates the sources, so that one that keeps failing does not block the others.
+    started_transfers: usize,
 }
 
 impl Work for HistoryCopy {
@@ -158,7 +160,7 @@ impl Work for HistoryCopy {
             return self.start_transfer().await;
         };
         let Some(shard) = transfer.shards.last().cloned() else {
-            return self.finish().await;
+            return self.start_transfer().await;
         };
         transfer.advance(&self.metrics, shard).await?;
         self.transfer = Some(transfer);
@@ -203,14 +205,24 @@ impl HistoryCopy {
             }
             inventories.push(inventory.ok());
         }
-        let index = match choose_source(&inventories) {
-            SourceChoice::Node(index) => index,
-            SourceChoice::Wait => return Ok(Round::NotDue),
-            SourceChoice::Nothing => return self.finish().await,
-        };
-        let source = others.swap_remove(index);
-        let inventory = inventories.swap_remove(index).unwrap_or_default();
-        let shards = remaining_shards(inventory, &progress, &metrics.influx.database_name(MANAGERS_KEY));
+        let mut sources = Vec::new();
+        for (node, inventory) in others.into_iter().zip(&inventories) {
+            let Some(inventory) = inventory else { continue };
+            let shards = progress.remaining_shards(&node.name, inventory);
+            if !shards.is_empty() {
+                sources.push((node, shards));
+            }
+        }
+        if sources.is_empty() && must_wait(&inventories) {
+            return Ok(Round::NotDue);
+        }
+        if sources.is_empty() {
+            return self.finish().await;
+        }
+        let (source, mut shards) = sources.swap_remove(self.started_transfers % sources.len());
+        self.started_transfers += 1;
+        // The last shard is copied first: hosts precede managers, and new days precede old ones.
+        shards.sort_by_key(|shard| (metrics.origin_of(&shard.range) == PointOrigin::Hosts, shard.range.start));
         tracing::info!(source = %source.name, shards = shards.len(), "copying the metric history");
         self.transfer = Some(Transfer {
             client,
@@ -244,39 +256,28 @@ impl HistoryCopy {
     }
 }
 
-/// Returns the shards to copy. The last one is copied first: hosts precede managers, and new days precede old ones.
-fn remaining_shards(inventory: Inventory, progress: &CopyProgress, managers_database: &str) -> Vec<TimeRange> {
-    let mut shards = inventory.shards;
-    for shard in &mut shards {
-        shard.end = shard.end.min(progress.until.unwrap_or(i64::MAX));
-    }
-    shards.retain(|shard| shard.start < shard.end && !progress.copied.contains(shard));
-    shards.sort_by_key(|shard| (shard.database != managers_database, shard.start));
-    shards
-}
-
 /// A running copy from one node.
 struct Transfer {
     client: HttpsClient,
     source: BrokerAddress,
     progress: CopyProgress,
-    shards: Vec<TimeRange>,
+    shards: Vec<CopiedShard>,
     /// The remaining batches of the last shard.
     batches: Vec<Batch>,
 }
 
 impl Transfer {
     /// Plans the batches of the last shard or copies one of them, and records the shard when none remains.
-    async fn advance(&mut self, metrics: &Metrics, shard: TimeRange) -> Result<(), RoundError> {
+    async fn advance(&mut self, metrics: &Metrics, shard: CopiedShard) -> Result<(), RoundError> {
         match self.batches.pop() {
             Some(batch) => self.copy_batch(metrics, batch).await?,
-            None => self.plan_batches(metrics, &shard).await?,
+            None => self.plan_batches(metrics, &shard.range).await?,
         }
         if !self.batches.is_empty() {
             return Ok(());
         }
-        let is_recent = shard.end > clock::now().as_millisecond() - ROLLUP_MINUTES * MINUTE;
-        if is_recent && shard.database != metrics.influx.database_name(MANAGERS_KEY) {
+        let is_recent = shard.range.end > clock::now().as_millisecond() - ROLLUP_MINUTES * MINUTE;
+        if is_recent && metrics.origin_of(&shard.range) == PointOrigin::Hosts {
             metrics.are_rollups_stale.store(true, Relaxed);
             metrics.pending.wake();
         }
@@ -298,9 +299,20 @@ impl Transfer {
         Ok(())
     }
 
-    async fn copy_batch(&mut self, metrics: &Metrics, batch: Batch) -> Result<(), RoundError> {
+    /// Returns the source's points that this node lacks, or `None` if either node has too many in the batch.
+    async fn read_missing_lines(&self, metrics: &Metrics, batch: &Batch) -> Result<Option<String>, RoundError> {
+        metrics.influx.prepare_database(&batch.range.database).await?;
+        let Some(stored) = metrics.read_batch(batch).await? else {
+            return Ok(None);
+        };
         let request = HistoryRequest::Points(batch.clone());
-        let lines: Option<String> = metrics.request_history(&self.client, &self.source, &request).await?;
+        let offered: Option<String> = metrics.request_history(&self.client, &self.source, &request).await?;
+        let origin = metrics.origin_of(&batch.range);
+        Ok(compute(move || offered.map(|offered| missing_lines(&offered, &stored, origin))).await?)
+    }
+
+    async fn copy_batch(&mut self, metrics: &Metrics, batch: Batch) -> Result<(), RoundError> {
+        let lines = self.read_missing_lines(metrics, &batch).await?;
         let Some(lines) = lines else {
             let halves = batch.split().ok_or("the source refused a batch that cannot be split")?;
             self.batches.extend(halves);

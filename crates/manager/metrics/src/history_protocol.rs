@@ -1,5 +1,7 @@
-//! The messages and decisions with which a new node copies the metric history of another node
+//! The messages and decisions with which a new node copies the metric history of the other nodes
 //! (docs/applications/metrics.md#new-nodes). This module does no I/O.
+
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
@@ -61,30 +63,51 @@ impl Batch {
     }
 }
 
-/// The choice of the node from which the history is copied.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum SourceChoice {
-    /// The index of the node.
-    Node(usize),
-    /// A node that has not responded may have the only complete history.
-    Wait,
-    /// No other node has a history.
-    Nothing,
+/// A shard that has been copied from one node. Version 0.5 reads and writes only the range.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct CopiedShard {
+    #[serde(flatten)]
+    pub(crate) range: TimeRange,
+    #[serde(default)]
+    pub(crate) source: String,
+    /// A source gains points during its own copy, so its shard is read again afterwards.
+    #[serde(default)]
+    pub(crate) is_source_complete: bool,
 }
 
-/// Chooses among the other nodes, where `None` is a node that has not responded. There is only one source, because each
-/// node samples the managers' metrics at other times, and two copies would double the samples.
-pub(crate) fn choose_source(inventories: &[Option<Inventory>]) -> SourceChoice {
-    let responses = inventories.iter().enumerate();
-    let responses = responses.filter_map(|(index, inventory)| Some((index, inventory.as_ref()?)));
-    let candidates = responses.filter(|(_, inventory)| !inventory.shards.is_empty());
-    let best = candidates.max_by_key(|(_, inventory)| (inventory.is_complete, inventory.shards.len()));
-    match best {
-        Some((index, inventory)) if inventory.is_complete => SourceChoice::Node(index),
-        _ if inventories.iter().any(Option::is_none) => SourceChoice::Wait,
-        Some((index, _)) => SourceChoice::Node(index),
-        None => SourceChoice::Nothing,
+/// The content of the progress file.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct CopyProgress {
+    /// The time in milliseconds from which this node has received all points itself.
+    pub(crate) until: Option<i64>,
+    pub(crate) copied: BTreeSet<CopiedShard>,
+}
+
+impl CopyProgress {
+    /// Returns the shards that have yet to be copied from a node. Every node is a source, because any of them can have
+    /// missed or lost points without knowing it.
+    pub(crate) fn remaining_shards(&self, source: &str, inventory: &Inventory) -> Vec<CopiedShard> {
+        let mut remaining = Vec::new();
+        for range in &inventory.shards {
+            let mut shard = CopiedShard {
+                range: range.clone(),
+                source: source.to_owned(),
+                is_source_complete: inventory.is_complete,
+            };
+            shard.range.end = range.end.min(self.until.unwrap_or(i64::MAX));
+            if shard.range.start < shard.range.end && !self.copied.contains(&shard) {
+                remaining.push(shard);
+            }
+        }
+        remaining
     }
+}
+
+/// Returns whether a node that has not responded, which is `None`, may have the only complete history.
+pub(crate) fn must_wait(inventories: &[Option<Inventory>]) -> bool {
+    let mut responses = inventories.iter().flatten();
+    let has_complete_source = responses.any(|inventory| inventory.is_complete && !inventory.shards.is_empty());
+    !has_complete_source && inventories.iter().any(Option::is_none)
 }
 
 #[cfg(test)]
@@ -96,23 +119,51 @@ mod tests {
         TimeRange { database, start, end }
     }
 
+    fn inventory(is_complete: bool, days: i64) -> Inventory {
+        let shards = (0..days).map(|day| range(day * 10, day * 10 + 10)).collect();
+        Inventory { is_complete, shards }
+    }
+
     #[test]
-    fn an_incomplete_history_is_copied_only_if_no_node_can_have_a_complete_one() {
-        let node = |is_complete, days| {
-            let shards = vec![range(0, 1); days];
-            Some(Inventory { is_complete, shards })
-        };
+    fn the_copy_waits_only_for_a_node_that_may_have_the_only_complete_history() {
+        let node = |is_complete, days| Some(inventory(is_complete, days));
         for (inventories, expected) in [
-            (vec![], SourceChoice::Nothing),
-            (vec![node(true, 0)], SourceChoice::Nothing),
-            (vec![node(true, 0), None], SourceChoice::Wait),
-            (vec![node(false, 3), None], SourceChoice::Wait),
-            (vec![node(false, 3), node(false, 1)], SourceChoice::Node(0)),
-            (vec![None, node(true, 2), node(false, 3)], SourceChoice::Node(1)),
-            (vec![node(true, 9), node(true, 2)], SourceChoice::Node(0)),
+            (vec![], false),
+            (vec![node(true, 0)], false),
+            (vec![node(true, 0), None], true),
+            (vec![node(false, 3), None], true),
+            (vec![node(false, 3), node(false, 1)], false),
+            (vec![None, node(true, 2), node(false, 3)], false),
         ] {
-            assert_eq!(choose_source(&inventories), expected, "{inventories:?}");
+            assert_eq!(must_wait(&inventories), expected, "{inventories:?}");
         }
+    }
+
+    #[test]
+    fn a_shard_is_copied_from_every_node_and_again_when_that_node_is_complete() {
+        let mut progress = CopyProgress {
+            until: Some(15),
+            ..CopyProgress::default()
+        };
+        let shards = progress.remaining_shards("a", &inventory(false, 3));
+        let ranges = Vec::from_iter(shards.iter().map(|shard| shard.range.clone()));
+        assert_eq!(ranges, [range(0, 10), range(10, 15)]);
+        progress.copied.extend(shards);
+
+        assert_eq!(progress.remaining_shards("a", &inventory(false, 3)), []);
+        assert_eq!(progress.remaining_shards("a", &inventory(true, 3)).len(), 2);
+        assert_eq!(progress.remaining_shards("b", &inventory(false, 3)).len(), 2);
+    }
+
+    #[test]
+    fn version_5_and_this_version_read_each_others_progress() {
+        let old_shard: CopiedShard = serde_json::from_value(serde_json::to_value(range(0, 10)).unwrap()).unwrap();
+        assert_eq!(old_shard.range, range(0, 10));
+        let new_shard = CopyProgress::default()
+            .remaining_shards("a", &inventory(true, 1))
+            .remove(0);
+        let old_view: TimeRange = serde_json::from_value(serde_json::to_value(new_shard).unwrap()).unwrap();
+        assert_eq!(old_view, range(0, 10));
     }
 
     #[test]

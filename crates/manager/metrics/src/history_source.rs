@@ -44,8 +44,8 @@ impl Metrics {
                 compute(move || serde_json::to_string(&names)).await?
             }
             HistoryRequest::Points(batch) => {
-                let points = self.read_batch(&batch).await?;
-                compute(move || serde_json::to_string(&points.map(to_lines))).await?
+                let lines = self.read_batch(&batch).await?;
+                compute(move || serde_json::to_string(&lines)).await?
             }
         };
         Ok(response?)
@@ -68,8 +68,8 @@ impl Metrics {
         Ok(Inventory { is_complete, shards })
     }
 
-    /// Returns `None` if the batch has too many points.
-    async fn read_batch(&self, batch: &Batch) -> Result<Option<Vec<SeriesRows<PointRow>>>, MetricsError> {
+    /// Returns this node's points in line protocol, or `None` if the batch has too many.
+    pub(crate) async fn read_batch(&self, batch: &Batch) -> Result<Option<String>, MetricsError> {
         // No stored name has these characters, so the names need no escaping.
         if batch.measurements.iter().any(|name| name.contains(['"', '\\'])) {
             return Err(MetricsError::Rejected(
@@ -91,7 +91,8 @@ impl Metrics {
             return Ok(None);
         }
         let point_query = format!("SELECT value {source} GROUP BY *");
-        self.influx.admin_rows(database, &point_query).await.map(Some)
+        let points = self.influx.admin_rows(database, &point_query).await?;
+        Ok(Some(compute(move || to_lines(points)).await?))
     }
 }
 

@@ -13,6 +13,7 @@ mod handle;
 mod heal_cache;
 mod heal_inputs;
 mod history_copy;
+mod history_merge;
 mod history_protocol;
 mod history_source;
 mod influx;

@@ -15,7 +15,7 @@ use crate::{Metrics, line_protocol};
 
 /// The key that the managers' own metrics use instead of a tenant key.
 pub(crate) const MANAGERS_KEY: &str = "managers";
-const SCRAPE_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const SCRAPE_INTERVAL: Duration = Duration::from_secs(10);
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The type and help text of one of the managers' own metrics.

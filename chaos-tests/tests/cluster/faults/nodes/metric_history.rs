@@ -29,9 +29,9 @@ async fn query(api: &Api, database: &str, statement: &str) -> Option<Value> {
     Some(response["results"][0]["series"].take())
 }
 
-/// Writes points directly to all databases of the first node, because managers accept none that are days old.
-fn write_points(test: &TestCluster, lines: &str) {
-    let data_dir = test.cluster.node(1).data_dir;
+/// Writes points directly to all databases of a node, because managers accept none that are days old.
+fn write_points(test: &TestCluster, node: u8, lines: &str) {
+    let data_dir = test.cluster.node(node).data_dir;
     let identity = NodeIdentity::load(&data_dir.join("identity")).unwrap();
     let login = format!("conclave:{}", identity.cluster_key.derive("influxdb/password/conclave"));
     let post = |path: &str, body: &str| {
@@ -76,7 +76,7 @@ fn history(hosts: &[String]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "extended suite `full`; the tests of `history_protocol` cover the choice of the source and the batches"]
+#[ignore = "extended suite `full`; the tests of `history_protocol` cover the sources and the batches"]
 async fn a_new_node_receives_the_metric_history_and_plots_it() {
     let test = TestCluster::one().await;
     let old = test.api(1);
@@ -86,7 +86,7 @@ async fn a_new_node_receives_the_metric_history_and_plots_it() {
     for database in databases {
         wait_for("InfluxDB", TIMEOUT, || query(&old, database, "SHOW MEASUREMENTS")).await;
     }
-    write_points(&test, &history(&hosts));
+    write_points(&test, 1, &history(&hosts));
     check_history_needs_a_member(&test);
 
     test.cluster.join(2, &Map::new(), &Quiet).await.unwrap();
@@ -129,12 +129,45 @@ async fn a_new_node_receives_the_metric_history_and_plots_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the tests of `history_merge` cover the selection of points"]
+async fn a_new_node_fills_the_gaps_of_each_nodes_history_from_the_others() {
+    let test = TestCluster::one().await;
+    let join = async |node| {
+        test.cluster.join(node, &Map::new(), &Quiet).await.unwrap();
+        test.cluster.start(node).await.unwrap();
+        let is_logged = || async { test.log(node).contains("the metric history is complete").then_some(()) };
+        wait_for("the end of the copy", TIMEOUT, is_logged).await;
+    };
+    join(2).await;
+    let start = conclave_runtime::clock::now().as_second() - 3600;
+    // Both nodes have the last sample, but under different times.
+    for (node, points) in [(1, [(1, 0), (3, 200)]), (2, [(2, 100), (3, 201)])] {
+        let api = test.api(node);
+        for database in ["default_tenant", "_managers"] {
+            wait_for("InfluxDB", TIMEOUT, || query(&api, database, "SHOW MEASUREMENTS")).await;
+        }
+        let lines = points.map(|(value, offset)| format!("earlier value={value} {}\n", start + offset));
+        write_points(&test, node, &lines.concat());
+    }
+
+    join(3).await;
+    let new = test.api(3);
+    for database in ["default_tenant", "_managers"] {
+        let read = || query(&new, database, "SELECT value FROM earlier");
+        let series = wait_for("the new node", TIMEOUT, read).await;
+        let rows = series[0]["values"].as_array().unwrap();
+        let values = Vec::from_iter(rows.iter().map(|row| row[1].as_f64().unwrap()));
+        assert_eq!(values, [1.0, 2.0, 3.0], "{database}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended suite `full`; it needs a complete node"]
 async fn metrics_survive_a_power_cut_that_zeroes_the_series_index() {
     let test = TestCluster::one().await;
     let api = test.api(1);
     wait_for("InfluxDB", TIMEOUT, || query(&api, "_managers", "SHOW MEASUREMENTS")).await;
-    write_points(&test, "earlier value=7");
+    write_points(&test, 1, "earlier value=7");
     test.stop(1).await;
     for database in test.cluster.node(1).data_dir.join("influxdb/data").read_dir().unwrap() {
         std::fs::write(database.unwrap().path().join("_series/03/0000"), [0; 4096]).unwrap();
@@ -153,7 +186,7 @@ async fn metrics_that_follow_a_damaged_write_ahead_log_survive_the_next_restart(
     let api = test.api(1);
     let wait_for_server = || wait_for("InfluxDB", TIMEOUT, || query(&api, "_managers", "SHOW MEASUREMENTS"));
     wait_for_server().await;
-    write_points(&test, "earlier value=7");
+    write_points(&test, 1, "earlier value=7");
     test.stop(1).await;
     let list = |dir: std::path::PathBuf| dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
     let databases = list(test.cluster.node(1).data_dir.join("influxdb/wal"));
@@ -167,7 +200,7 @@ async fn metrics_that_follow_a_damaged_write_ahead_log_survive_the_next_restart(
 
     test.cluster.start(1).await.unwrap();
     wait_for_server().await;
-    write_points(&test, "later value=8");
+    write_points(&test, 1, "later value=8");
     test.stop(1).await;
     test.cluster.start(1).await.unwrap();
     for (statement, value) in [("SELECT value FROM earlier", 7.0), ("SELECT value FROM later", 8.0)] {
@@ -182,7 +215,7 @@ async fn a_node_gives_up_damaged_metrics_and_copies_them_again() {
     let test = TestCluster::one().await;
     let first = test.api(1);
     wait_for("InfluxDB", TIMEOUT, || query(&first, "_managers", "SHOW MEASUREMENTS")).await;
-    write_points(&test, "earlier value=7");
+    write_points(&test, 1, "earlier value=7");
     test.cluster.join(2, &Map::new(), &Quiet).await.unwrap();
     test.cluster.start(2).await.unwrap();
     let second = test.api(2);
