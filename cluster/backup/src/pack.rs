@@ -5,6 +5,7 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 
 use bytes::Bytes;
+use conclave_runtime::run_blocking;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
@@ -12,7 +13,6 @@ use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 
 use crate::manifest::{BackupPart, Manifest};
-use crate::repository::run_blocking;
 use crate::{BackupError, BackupRepository, ProgressFn, RestoreProgress};
 
 /// The size of a part. A failed upload repeats at most this much.

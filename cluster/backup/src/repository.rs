@@ -25,6 +25,7 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use conclave_runtime::run_blocking;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 
@@ -524,11 +525,4 @@ pub(crate) fn gunzip(stored: &[u8], limit: u64) -> std::io::Result<Vec<u8>> {
     let mut plain = Vec::new();
     GzDecoder::new(stored).take(limit).read_to_end(&mut plain)?;
     Ok(plain)
-}
-
-/// Runs CPU-heavy or blocking work on the blocking thread pool, so that it does not stall the async workers.
-pub(crate) async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
-) -> std::io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other)?
 }

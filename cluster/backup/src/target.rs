@@ -11,14 +11,13 @@ use bytes::Bytes;
 use conclave_cluster_state::backup::KnownTarget;
 use conclave_config::BackupSection;
 use conclave_net::ClusterKey;
-use conclave_runtime::DetachedThreads;
+use conclave_runtime::{DetachedThreads, run_blocking};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::claim::cluster_id;
 use crate::encryption::TargetKey;
 use crate::passphrase::Passphrase;
-use crate::repository::run_blocking;
 use crate::storage::{MissingFeature, Storage};
 use crate::{BackupError, BackupRepository, state};
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use conclave_cluster_state::database::Lsn;
 use conclave_postgres::{Database, LocalServer};
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
-use conclave_runtime::{Tasks, clock};
+use conclave_runtime::{Tasks, clock, run_blocking};
 use conclave_status::details::WalArchiveDetails;
 use tokio::sync::watch;
 use tokio_postgres::Client;
@@ -23,7 +23,6 @@ use tokio_postgres::Client;
 use crate::archive_slot::ArchiveSlot;
 use crate::opening::{self, LocalWal, OpenArchive};
 use crate::plan::{NextSegment, next_segment};
-use crate::repository::run_blocking;
 use crate::session::{connect, flush_position};
 use crate::state::StateArchiver;
 use crate::target_check::CheckedTarget;
@@ -298,7 +297,7 @@ fn list_segments(dir: &Path, size: SegmentSize) -> Result<BTreeSet<Segment>, Bac
 pub(crate) async fn read_segment(dir: &Path, segment: Segment) -> Result<Option<Bytes>, BackupError> {
     let path: PathBuf = dir.join(segment.name());
     let from = path.clone();
-    let read = run_blocking(move || {
+    let read = run_blocking(move || -> std::io::Result<_> {
         let mut file = std::fs::File::open(&from)?;
         let mut content = Vec::new();
         std::io::Read::read_to_end(&mut file, &mut content)?;

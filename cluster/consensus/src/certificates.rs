@@ -13,7 +13,7 @@ use conclave_net::{
     CA_RENEWAL_NOTICE, CaBundle, ClusterKey, Credentials, MemberKeys, NodeIdentity, new_key_and_request,
 };
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
-use conclave_runtime::{Tasks, clock};
+use conclave_runtime::{Tasks, clock, run_blocking};
 use tokio::time::Instant;
 
 use crate::handle::PROPOSE_TIMEOUT;
@@ -198,7 +198,7 @@ impl CertificateRenewer {
     async fn install_identity(&mut self, next: NodeIdentity) -> Result<(), ConsensusError> {
         let stored = next.clone();
         let dir = self.dir.clone();
-        run_blocking(move || Ok(stored.store_credentials(&dir)?)).await?;
+        run_blocking(move || stored.store_credentials(&dir).map_err(ConsensusError::from)).await?;
         let current = &mut self.identity;
         // The CAs are replaced first, so that any local client that sees the new certificate already trusts its CA.
         current.ca_bundle.replace(&next.ca_bundle);
@@ -258,13 +258,6 @@ pub(crate) fn renewed_identity(identity: NodeIdentity, state: &ClusterState) -> 
         generation: state.certificate_generation(),
         ..identity
     })
-}
-
-async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, ConsensusError> + Send + 'static,
-) -> Result<T, ConsensusError> {
-    let working = tokio::task::spawn_blocking(work).await;
-    working.map_err(|error| ConsensusError::Setup(format!("renew the certificates: {error}")))?
 }
 
 /// Returns the duration until `time`, or zero if it is in the past.

@@ -58,6 +58,12 @@ impl ConsensusError {
     }
 }
 
+impl From<conclave_runtime::TaskFailed> for ConsensusError {
+    fn from(error: conclave_runtime::TaskFailed) -> Self {
+        Self::Setup(error.to_string())
+    }
+}
+
 impl From<conclave_net::NetError> for ConsensusError {
     fn from(error: conclave_net::NetError) -> Self {
         Self::Setup(error.to_string())

@@ -140,11 +140,15 @@ pub fn parse_path(path: impl AsRef<[u8]>) -> Result<FilePath, FileSyncError> {
     })
 }
 
-/// Runs blocking work on Tokio's blocking thread pool.
+impl From<conclave_runtime::TaskFailed> for FileSyncError {
+    fn from(_: conclave_runtime::TaskFailed) -> Self {
+        Self::Interrupted
+    }
+}
+
+/// Gives the runtime's function this crate's error type, which most closures could not infer.
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, FileSyncError> + Send + 'static,
 ) -> Result<T, FileSyncError> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .unwrap_or(Err(FileSyncError::Interrupted))
+    conclave_runtime::run_blocking(work).await
 }

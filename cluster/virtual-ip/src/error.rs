@@ -29,6 +29,12 @@ pub enum VirtualIpError {
     System { action: String, error: io::Error },
 }
 
+impl From<conclave_runtime::TaskFailed> for VirtualIpError {
+    fn from(error: conclave_runtime::TaskFailed) -> Self {
+        Self::system("configure the network")(error.into())
+    }
+}
+
 impl VirtualIpError {
     pub(crate) fn system(action: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let action = action.into();

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::settings::NODE_MAC_ADDRESSES;
-use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Job, Round, RoundError, RoundResult, Work};
+use conclave_runtime::{Tasks, run_blocking};
 use conclave_status::{CauseCode, Problem};
 use tokio::sync::watch;
 
@@ -133,7 +133,7 @@ impl HolderJob {
 
     async fn find_interface(&self, address: IpAddr) -> Result<Interface, VirtualIpError> {
         let name = self.options.interface.clone();
-        blocking(move || Interface::find(address, name.as_deref())).await
+        run_blocking(move || Interface::find(address, name.as_deref())).await
     }
 
     /// Looks for another machine with the address. A successor does so in advance, which keeps a planned move short.
@@ -157,7 +157,7 @@ impl HolderJob {
             member_macs.extend(state.setting_or_default(&NODE_MAC_ADDRESSES.of(peer)));
         }
         let interface = interface.clone();
-        let probed = blocking(move || interface.probe(PROBES, &member_macs)).await;
+        let probed = run_blocking(move || interface.probe(PROBES, &member_macs)).await;
         self.conflict = probed.err().map(|error| error.problem());
         self.probed_at = Some(Instant::now());
     }
@@ -182,7 +182,7 @@ impl HolderJob {
             let interface = interface.clone();
             let performed = match action {
                 Action::Renew => self.renew(interface).await,
-                Action::Announce => blocking(move || interface.announce()).await,
+                Action::Announce => run_blocking(move || interface.announce()).await,
                 Action::SetAdmission(admission) => self.set_admission(admission, interface).await,
                 Action::Release => self.release().await,
                 Action::HandOver(next) => {
@@ -238,13 +238,13 @@ impl HolderJob {
             }
         };
         self.held = Some((interface.clone(), listeners));
-        blocking(move || interface.renew()).await
+        run_blocking(move || interface.renew()).await
     }
 
     async fn set_admission(&mut self, admission: Admission, interface: Interface) -> Result<(), VirtualIpError> {
         self.deferred = None;
         if admission == Admission::Closed && self.placement.assignment.successor.is_some() {
-            match blocking(move || DeferredConnections::collect(&interface)).await {
+            match run_blocking(move || DeferredConnections::collect(&interface)).await {
                 Ok(deferred) => self.deferred = Some(deferred),
                 Err(error) => tracing::warn!(%error, "new connections to the virtual IP must retry after its move"),
             }
@@ -265,7 +265,7 @@ impl HolderJob {
                 .forward()
                 .map_err(VirtualIpError::system("forward the deferred connections"))
         };
-        match blocking(forward).await {
+        match run_blocking(forward).await {
             Ok(count) => tracing::info!(count, "forwarded new connections to the next holder of the virtual IP"),
             Err(error) => tracing::warn!(%error, "new connections to the virtual IP must retry after its move"),
         }
@@ -279,7 +279,7 @@ impl HolderJob {
         };
         let has_open_connections = listeners.oldest_connection().is_some();
         tracing::info!(address = %interface.address(), has_open_connections, "releasing the virtual IP");
-        blocking(move || interface.remove()).await
+        run_blocking(move || interface.remove()).await
     }
 
     /// Releases the address after a failure, so that the leader assigns it to another node.
@@ -288,12 +288,4 @@ impl HolderJob {
         self.release().await?;
         Err(error.into())
     }
-}
-
-/// Runs a system call that can wait for the kernel's network lock, without blocking the control plane.
-async fn blocking<T: Send + 'static>(
-    call: impl FnOnce() -> Result<T, VirtualIpError> + Send + 'static,
-) -> Result<T, VirtualIpError> {
-    let joined = tokio::task::spawn_blocking(call).await.map_err(std::io::Error::other);
-    joined.map_err(VirtualIpError::system("configure the network"))?
 }

@@ -11,13 +11,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use bytes::Bytes;
-use conclave_runtime::{TaskHandle, Tasks};
+use conclave_runtime::{TaskHandle, Tasks, run_blocking};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStdin, ChildStdout};
 
 use super::{RestoreOptions, RestoreProgress, RestoreSource, check_space, remove_if_present};
 use crate::BackupError;
-use crate::repository::run_blocking;
 use crate::wal::{Segment, parse_history_name};
 
 /// An exit code above 125 aborts the recovery. With another one, PostgreSQL would take the file to be missing.
@@ -173,7 +172,7 @@ impl<'a> WalFeed<'a> {
         let path = self.data.join("pg_wal").join(name);
         let file_path = path.clone();
         let ids = self.options.programs.account.ids();
-        let writing = run_blocking(move || {
+        let writing = run_blocking(move || -> std::io::Result<_> {
             let is_used = |page: &[u8]| page != [0; PAGE_BYTES];
             let used_pages = content.chunks(PAGE_BYTES).rposition(is_used).map_or(0, |last| last + 1);
             let mut file = std::fs::File::options()

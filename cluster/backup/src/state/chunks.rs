@@ -5,11 +5,12 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use bytes::Bytes;
 use conclave_cluster_state::files::{ContentHash, FileEntry, FilePath, Layout};
 use conclave_filesync::{chunk_hash, listed_chunks};
+use conclave_runtime::run_blocking;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
-use crate::repository::{gunzip, gzip, run_blocking};
+use crate::repository::{gunzip, gzip};
 use crate::{BackupError, BackupRepository};
 
 /// Maximum number of concurrent requests to the repository.
@@ -134,8 +135,9 @@ impl BackupRepository {
         let Some(stored) = self.get_if_intact(&object(system_id, self.chunk_name(hash))).await? else {
             return Ok(None);
         };
-        let verified =
-            run_blocking(move || Ok(Some(gunzip(&stored, CHUNK_BYTES_MAX)?).filter(|plain| chunk_hash(plain) == hash)));
+        let verified = run_blocking(move || {
+            std::io::Result::Ok(Some(gunzip(&stored, CHUNK_BYTES_MAX)?).filter(|plain| chunk_hash(plain) == hash))
+        });
         Ok(verified.await.ok().flatten().map(Bytes::from))
     }
 

@@ -8,10 +8,10 @@ use argon2::{Algorithm, Argon2, Params, Version};
 use bytes::Bytes;
 use conclave_consensus::Backup;
 use conclave_net::EncryptionKey;
+use conclave_runtime::run_blocking;
 
 use super::record::RecordName;
 use crate::passphrase::Passphrase;
-use crate::repository::run_blocking;
 use crate::{BackupError, BackupRepository};
 
 const MAGIC: &[u8] = b"CCK1";
@@ -58,7 +58,7 @@ async fn with_passphrase(
     work: impl FnOnce(&[u8]) -> Result<Vec<u8>, String> + Send + 'static,
 ) -> Result<Bytes, BackupError> {
     let secret = passphrase.clone();
-    let done = run_blocking(move || Ok(work(secret.bytes()))).await;
+    let done = run_blocking(move || std::io::Result::Ok(work(secret.bytes()))).await;
     let done = done.map_err(BackupError::other)?;
     done.map(Bytes::from).map_err(|reason| passphrase.error(reason))
 }

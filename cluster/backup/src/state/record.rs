@@ -7,11 +7,12 @@ use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::consul::{KvEntry, KvWrite};
 use conclave_cluster_state::database::Lsn;
 use conclave_cluster_state::files::{Entry, FileEntry, FilePath};
+use conclave_runtime::run_blocking;
 use imbl::ordmap::DiffItem;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::repository::{gunzip, gzip, run_blocking};
+use crate::repository::{gunzip, gzip};
 use crate::{BackupError, BackupRepository, TimelineRange};
 
 const VERSION: u32 = 1;

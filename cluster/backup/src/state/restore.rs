@@ -6,6 +6,7 @@ use bytes::Bytes;
 use conclave_cluster_state::database::Lsn;
 use conclave_cluster_state::files::{ContentHash, FilePath};
 use conclave_filesync::StoppedChunkStore;
+use conclave_runtime::run_blocking;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -14,7 +15,6 @@ use super::chunks::{Visitor, walk};
 use super::replay::Snapshot;
 use super::selection::{RestorePoint, select};
 use crate::plan::Inventory;
-use crate::repository::run_blocking;
 use crate::{BackupError, BackupRepository, ProgressFn, RestoreProgress};
 
 /// Chunks are stored in batches, because each batch needs only one disk sync.
@@ -129,7 +129,7 @@ impl Download<'_> {
             }
             std::mem::take(&mut *batch)
         };
-        Ok(run_blocking(move || Ok(store.put(batch)))
+        Ok(run_blocking(move || std::io::Result::Ok(store.put(batch)))
             .await
             .map_err(BackupError::file("write", "the file store"))??)
     }
@@ -139,7 +139,7 @@ impl Visitor for Download<'_> {
     fn visit(&self, hash: ContentHash, _is_list: bool) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>> {
         Box::pin(async move {
             if let Some(store) = self.store.clone()
-                && let Ok(Some(cached)) = run_blocking(move || Ok(store.get(hash))).await
+                && let Ok(Some(cached)) = run_blocking(move || std::io::Result::Ok(store.get(hash))).await
             {
                 return Ok(Some(cached));
             }

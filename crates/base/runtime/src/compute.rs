@@ -39,6 +39,16 @@ async fn run_with_permit<T: Send + 'static>(
     computing.await.map_err(|_| TaskFailed)
 }
 
+/// Runs work that waits for the disk or the kernel on the blocking thread pool. It needs no permit, so it never waits
+/// for the work of [`compute`].
+pub async fn run_blocking<T, E>(work: impl FnOnce() -> Result<T, E> + Send + 'static) -> Result<T, E>
+where
+    T: Send + 'static,
+    E: From<TaskFailed> + Send + 'static,
+{
+    tokio::task::spawn_blocking(work).await.map_err(|_| TaskFailed)?
+}
+
 /// Runs a CPU-heavy future on the blocking thread pool. The future may await I/O or [`compute`]. It must not call this
 /// function again, because that can deadlock when all permits are in use. Once started, the work is not cancelled if
 /// the caller is dropped.

@@ -29,7 +29,7 @@ mod useradd;
 mod wait_timer;
 
 pub use backoff::Backoff;
-pub use compute::{allow_blocking, compute, spawn_blocking_future};
+pub use compute::{allow_blocking, compute, run_blocking, spawn_blocking_future};
 pub use detached::{DetachedCall, DetachedThreads};
 pub use disk::{Inodes, PacedWriter, RESERVE_BYTES, SyncPacer, TempWorkDir, free_bytes, remove_tree};
 pub use failure_timeout::{FailureTimeout, set_timeout_scale, timeout_scale};

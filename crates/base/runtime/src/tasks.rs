@@ -47,6 +47,12 @@ pub struct TaskHandle<T> {
 #[error("a task panicked or was aborted; the log has its name")]
 pub struct TaskFailed;
 
+impl From<TaskFailed> for std::io::Error {
+    fn from(error: TaskFailed) -> Self {
+        Self::other(error)
+    }
+}
+
 /// The outcome of [`Tasks::stop`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StopReport {

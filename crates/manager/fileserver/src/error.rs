@@ -44,6 +44,12 @@ pub(crate) enum FileServerError {
     },
 }
 
+impl From<conclave_runtime::TaskFailed> for FileServerError {
+    fn from(error: conclave_runtime::TaskFailed) -> Self {
+        Self::system("unpack an upload")(error.into())
+    }
+}
+
 impl FileServerError {
     /// Returns whether the database became unavailable during a read.
     pub(crate) fn is_database_unavailable(&self) -> bool {

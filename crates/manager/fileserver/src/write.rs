@@ -13,7 +13,7 @@ use axum::{Extension, Json};
 use conclave_archive::Limits;
 use conclave_auth::{TenantPermit, TenantPool};
 use conclave_filesync::{Expected, FilePath, Modified, Namespace, NewFile};
-use conclave_runtime::TempWorkDir;
+use conclave_runtime::{TempWorkDir, run_blocking};
 use http::{HeaderMap, Uri, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -57,7 +57,7 @@ pub(crate) async fn put(
     if params.extract {
         let _slot = crate::archive_slot(target.writable_tenant().unwrap_or_default()).await?;
         let root = target.path.clone();
-        let unpacking = run_blocking(move || {
+        let unpacking = run_blocking(move || -> Result<_, FileServerError> {
             let files = unpack_upload(&upload, &root)?;
             let mut sizes = HashMap::new();
             for (path, file) in &files {
@@ -76,7 +76,7 @@ pub(crate) async fn put(
         };
         let stored = store.await;
         // Removing thousands of files takes seconds, so it runs on the blocking pool.
-        run_blocking(move || {
+        run_blocking(move || -> Result<_, FileServerError> {
             drop(upload);
             Ok(())
         })
@@ -246,14 +246,4 @@ fn unpack_upload(upload: &Upload, to: &FilePath) -> Result<Vec<(FilePath, PathBu
         }
     }
     Ok(files)
-}
-
-async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, FileServerError> + Send + 'static,
-) -> Result<T, FileServerError> {
-    let join_error = |error: tokio::task::JoinError| FileServerError::System {
-        action: "unpack an upload",
-        source: error.into(),
-    };
-    tokio::task::spawn_blocking(work).await.map_err(join_error)?
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use conclave_runtime::account::Account;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::process::{Process, TRIAL_DIR};
-use conclave_runtime::{Retry, Tasks, progress};
+use conclave_runtime::{Retry, Tasks, progress, run_blocking};
 use tokio::process::{Child, Command};
 
 use crate::Metrics;
@@ -226,7 +226,8 @@ impl Metrics {
             self.files.record_failed_start(exit_status);
             return Err(reason);
         }
-        self.run_blocking(Self::keep_files).await.map_err(not_started)?;
+        let metrics = Arc::clone(self);
+        run_blocking(move || metrics.keep_files()).await.map_err(not_started)?;
         self.starts.record_ready();
         self.influx.state.send_replace(ServerState::Running);
         Ok(server)
@@ -235,7 +236,8 @@ impl Metrics {
     async fn prepare_start(self: &Arc<Self>) -> std::io::Result<()> {
         let version = run_probe(PROGRAM, &["version"]).await?;
         check_version(&String::from_utf8_lossy(&version.stdout))?;
-        let needs_trial = self.run_blocking(Self::prepare_files).await?;
+        let metrics = Arc::clone(self);
+        let needs_trial = run_blocking(move || metrics.prepare_files()).await?;
         if !needs_trial {
             return Ok(());
         }
@@ -245,16 +247,8 @@ impl Metrics {
             server.child.kill().await?;
         }
         tracing::info!(has_passed, "tried InfluxDB with new files");
-        self.run_blocking(move |metrics| metrics.files.record_trial(has_passed))
-            .await
-    }
-
-    async fn run_blocking<T: Send + 'static>(
-        self: &Arc<Self>,
-        work: impl FnOnce(&Self) -> std::io::Result<T> + Send + 'static,
-    ) -> std::io::Result<T> {
         let metrics = Arc::clone(self);
-        tokio::task::spawn_blocking(move || work(&metrics)).await?
+        run_blocking(move || metrics.files.record_trial(has_passed)).await
     }
 
     async fn wait_until_initialized(&self, server: &mut Server) -> Result<(), String> {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use conclave_archive::{Limits, unpack};
 use conclave_operations::{ErrorKind, OperationError, Sandboxes};
 use conclave_runtime::account::Account;
+use conclave_runtime::run_blocking;
 use conclave_types::Wagon;
 use serde::Deserialize;
 
@@ -205,14 +206,15 @@ impl<'a> EnvironmentBuilder<'a> {
             )));
         }
         let unpacked = self.draft.work.join("wagon");
-        blocking({
+        run_blocking::<_, BoxError>({
             let unpacked = unpacked.clone();
             move || {
                 unpack_file(&archive, &unpacked)?;
                 Ok(take_ownership(&unpacked).and_then(|()| share(&unpacked, None))?)
             }
         })
-        .await?;
+        .await
+        .map_err(recoverable)?;
         let root = wagon_root(&unpacked).ok_or_else(|| non_recoverable(format!("{path} is not a wagon")))?;
         let mut arguments = extra_arguments.to_vec();
         // Otherwise pip would take the base environment's packages for the wagon's own.
@@ -271,7 +273,9 @@ impl<'a> EnvironmentBuilder<'a> {
                 )));
             }
             let into = fetched.clone();
-            blocking(move || unpack_file(&archive, &into)).await?;
+            run_blocking::<_, BoxError>(move || unpack_file(&archive, &into))
+                .await
+                .map_err(recoverable)?;
         }
         if !fetched.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
             return Err(non_recoverable(format!(
@@ -281,7 +285,9 @@ impl<'a> EnvironmentBuilder<'a> {
         let root = conclave_archive::single_dir(&fetched)
             .filter(|dir| dir.join("setup.py").exists() || dir.join("pyproject.toml").exists());
         let root = root.unwrap_or_else(|| fetched.clone());
-        blocking(move || Ok(take_ownership(&fetched).and_then(|()| share(&fetched, None))?)).await?;
+        run_blocking::<_, BoxError>(move || Ok(take_ownership(&fetched).and_then(|()| share(&fetched, None))?))
+            .await
+            .map_err(recoverable)?;
         let copy = self.runner.home_dir.join("source");
         let arguments = ["-R".as_ref(), root.as_os_str(), copy.as_os_str()];
         let copied = self
@@ -301,11 +307,12 @@ impl<'a> EnvironmentBuilder<'a> {
             return Ok(false);
         }
         let packages = unpacked.join(PACKAGES_DIR).to_string_lossy().into_owned();
-        blocking(move || {
+        run_blocking::<_, BoxError>(move || {
             unpack_file(&archive, &unpacked)?;
             Ok(share(&unpacked, None)?)
         })
-        .await?;
+        .await
+        .map_err(recoverable)?;
         let arguments = ["-c", COPY_PACKAGES_SCRIPT, &packages];
         let copied = self.runner.run(&self.python(), arguments, None, VENV_TIMEOUT).await;
         copied.map(|_| true).map_err(classify_error)
@@ -381,7 +388,9 @@ impl<'a> EnvironmentBuilder<'a> {
     /// everyone if there is no group.
     pub(crate) async fn finish(self, readers: Option<u32>) -> Result<BuiltEnvironment, OperationError> {
         let dir = self.draft.dir.clone();
-        blocking(move || Ok(take_ownership(&dir).and_then(|()| share(&dir, readers))?)).await?;
+        run_blocking::<_, BoxError>(move || Ok(take_ownership(&dir).and_then(|()| share(&dir, readers))?))
+            .await
+            .map_err(recoverable)?;
         let python = self.interpreter.version;
         let path = self.interpreter.path.display();
         let total = self.started.elapsed().as_secs_f64();
@@ -447,11 +456,4 @@ fn unpack_file(archive: &Path, into: &Path) -> Result<(), BoxError> {
     }
     unpack(archive, into, &Limits::default())?;
     Ok(())
-}
-
-async fn blocking(work: impl FnOnce() -> Result<(), BoxError> + Send + 'static) -> Result<(), OperationError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(outcome) => outcome.map_err(recoverable),
-        Err(error) => Err(recoverable(error)),
-    }
 }
