@@ -14,6 +14,7 @@ mod install_token;
 mod operation;
 mod plugin;
 mod secret_url;
+mod size;
 mod webhook_format;
 
 pub use credential::Credential;
@@ -26,4 +27,5 @@ pub use install_token::InstallToken;
 pub use operation::{OperationState, UnknownOperationState};
 pub use plugin::{Package, Wagon};
 pub use secret_url::{SecretUrl, mask_url_credentials};
+pub use size::format_size;
 pub use webhook_format::WebhookFormat;

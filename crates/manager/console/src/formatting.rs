@@ -40,15 +40,6 @@ pub(crate) fn format_number(number: usize) -> String {
     text
 }
 
-/// Formats a byte count: `512 B`, `120 MB`.
-pub(crate) fn format_bytes(bytes: u64) -> String {
-    let (shift, unit) = [(30, "GB"), (20, "MB"), (10, "kB")]
-        .into_iter()
-        .find(|(shift, _)| bytes >> shift >= 2)
-        .unwrap_or((0, "B"));
-    format!("{} {unit}", bytes >> shift)
-}
-
 /// Formats the duration between two times: `12 s`, `4 min`, `3 h` or `6 days`.
 pub(crate) fn format_duration(from: Timestamp, to: Timestamp) -> String {
     let seconds = to.duration_since(from).as_secs().max(0);

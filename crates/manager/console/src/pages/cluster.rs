@@ -7,12 +7,13 @@ use conclave_model::{Backup, List, Maintenance, MaintenanceStatus, RestartStatus
 use conclave_runtime::clock;
 use conclave_status::details::Optional;
 use conclave_status::{Cause, CauseCode, ClusterStatus, ComponentHealth, Health, NodeReport, NodeStatus, RootCause};
+use conclave_types::format_size;
 use maud::{Markup, html};
 
 use super::{availability, charts, cluster_actions, failover_history};
 use crate::api::ApiError;
 use crate::components::{render_with_code, status_line};
-use crate::formatting::{capitalize, format_bytes, format_duration, pluralize, render_time, truncate};
+use crate::formatting::{capitalize, format_duration, pluralize, render_time, truncate};
 use crate::layout::{Page, Tab};
 use crate::permissions::Permissions;
 use crate::runbook;
@@ -363,7 +364,7 @@ fn render_component(status: &ClusterStatus, report: &NodeReport, name: &str, com
             match status.lag_of(&report.name) {
                 Some(lag) => format!(
                     "{role}, lag {} ({:.1} s)",
-                    format_bytes(lag.bytes.max(0).unsigned_abs()),
+                    format_size(lag.bytes.max(0).unsigned_abs()),
                     lag.seconds
                 ),
                 None => role,
@@ -377,7 +378,7 @@ fn render_component(status: &ClusterStatus, report: &NodeReport, name: &str, com
         "metrics" if matches!(report.metrics(), Some(Optional::Disabled { .. })) => Some("Turned off".to_owned()),
         "disk" => report
             .disk()
-            .map(|disk| format!("{} free", format_bytes(disk.free_bytes))),
+            .map(|disk| format!("{} free", format_size(disk.free_bytes))),
         "certificate" => report
             .certificate()
             .map(|certificate| format!("Expires {}", certificate.until.strftime("%F"))),

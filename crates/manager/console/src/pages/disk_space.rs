@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use conclave_status::details::{DiskDetails, SpaceCategory};
 use conclave_status::{ClusterStatus, NodeReport};
+use conclave_types::format_size;
 use maud::{Markup, html};
-
-use crate::formatting::format_bytes;
 
 /// Renders nothing until a node has measured its disk.
 pub(super) fn render(status: &ClusterStatus) -> Markup {
@@ -33,7 +32,7 @@ pub(super) fn render(status: &ClusterStatus) -> Markup {
                         } }
                         tr {
                             td { strong { "Free" } }
-                            @for (_, disk) in &disks { td.num { strong { (format_bytes(disk.free_bytes)) } } }
+                            @for (_, disk) in &disks { td.num { strong { (format_size(disk.free_bytes)) } } }
                         }
                     }
                 }
@@ -50,7 +49,7 @@ fn render_use(disk: &DiskDetails, category: SpaceCategory) -> Markup {
     let usage = disk.uses.iter().find(|usage| usage.category == category);
     let usage = usage.copied().unwrap_or_default();
     html! {
-        (format_bytes(usage.used_bytes))
-        @if usage.freeable_bytes > 0 { div.dim.small { (format_bytes(usage.freeable_bytes)) " can be freed" } }
+        (format_size(usage.used_bytes))
+        @if usage.freeable_bytes > 0 { div.dim.small { (format_size(usage.freeable_bytes)) " can be freed" } }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::response::Response;
 use conclave_model::{Backup, List, Switch, Time};
 use conclave_status::{ClusterStatus, DrillOutcome, DrillReport, Outage, PrimaryChangeRecord, Severity};
+use conclave_types::format_size;
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -13,7 +14,7 @@ use super::actions::response_or_error;
 use super::availability::{self, format_seconds};
 use crate::api::{ApiError, encode, total};
 use crate::components::status_line;
-use crate::formatting::{capitalize, format_bytes, pluralize, render_time};
+use crate::formatting::{capitalize, pluralize, render_time};
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
@@ -150,7 +151,7 @@ pub(super) async fn render_records(
                                 span.dim { "Not verified" }
                             }
                         }
-                        td.num { (format_bytes(backup.bytes)) }
+                        td.num { (format_size(backup.bytes)) }
                     } } } },
                 }
             } }

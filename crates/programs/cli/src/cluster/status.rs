@@ -9,6 +9,7 @@ use conclave_config::NodeConfig;
 use conclave_net::HttpsClient;
 use conclave_status::details::{BackupDetails, FilesDetails};
 use conclave_status::{ClusterStatus, Health, NodeReport, NodeStatus, RunningDrill, UpgradeStatus, VirtualIpStatus};
+use conclave_types::format_size;
 use http_body_util::Full;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -104,15 +105,6 @@ fn backlog(files: &FilesDetails) -> String {
         (0, 0) => "in sync".to_owned(),
         (0, chunks) => format!("needs {chunks} chunks"),
         (paths, _) => format!("needs {paths} files"),
-    }
-}
-
-/// Formats a byte count in MB or GB.
-fn format_size(bytes: u64) -> String {
-    if bytes >= 10 << 30 {
-        format!("{} GB", bytes >> 30)
-    } else {
-        format!("{} MB", bytes >> 20)
     }
 }
 

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use conclave_filesync::SpaceReport;
+use conclave_types::format_size;
 
 use super::connect;
 use crate::cluster::NodeArgs;
@@ -30,13 +31,6 @@ pub(super) async fn run(args: SpaceArgs) -> Result<ExitCode> {
     } else {
         ExitCode::FAILURE
     })
-}
-
-fn format_size(bytes: u64) -> String {
-    match bytes >> 20 {
-        0 if bytes > 0 => "<1 MB".to_owned(),
-        megabytes => format!("{megabytes} MB"),
-    }
 }
 
 fn row(name: &str, cells: &[impl AsRef<str>]) -> String {

@@ -3,6 +3,7 @@
 use conclave_auth::Permission;
 use conclave_model::stored::{self, StepAction, UpdateStep};
 use conclave_model::{Agent, ArchiveStatus, Backup, DeploymentUpdate, LogBundle, Snapshot, Time};
+use conclave_types::format_size;
 use http::Method;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -11,7 +12,7 @@ use serde_json::json;
 use super::form_field::field;
 use super::{ResourcePage, ResourceType, action, delete, entry, form, render_optional, render_optional_time};
 use crate::api::{encode, resource_path};
-use crate::formatting::{capitalize, format_bytes, render_time};
+use crate::formatting::{capitalize, render_time};
 use crate::layout::Tab;
 use crate::status_icons::StatusIcon;
 
@@ -173,7 +174,7 @@ static BACKUPS: ResourceType<Backup> = ResourceType {
     columns: &[
         ("Backup", |backup, _| html! { strong { (backup.id) } }),
         ("Created", |backup, _| render_time(backup.created_at)),
-        ("Size", |backup, _| html! { (format_bytes(backup.bytes)) }),
+        ("Size", |backup, _| html! { (format_size(backup.bytes)) }),
         ("Verified", |backup, _| {
             backup
                 .verified_at
