@@ -7,44 +7,39 @@ use conclave_secrets::{SecretError, Secrets};
 use conclave_store::{
     EncryptedValueLocation, MaskFilter, MaskFingerprint, MaskSource, SecretOrigin, Store, StoreError,
 };
-use lru::LruCache;
-use parking_lot::Mutex;
+use moka::policy::EvictionPolicy;
+use moka::sync::Cache;
 
 use super::matcher::{MAX_VALUE_BYTES, Matcher, SecretValue};
 use super::store_error;
 
-const MAX_CACHE_BYTES: usize = 128 << 20;
+const MAX_CACHE_BYTES: u64 = 128 << 20;
 /// Matchers for more than this are built one at a time, so that concurrent requests do not multiply their memory.
 const LARGE_BYTES: i64 = 64 << 10;
 
-static CACHE: LazyLock<Mutex<MatcherCache>> = LazyLock::new(|| Mutex::new(MatcherCache::new(MAX_CACHE_BYTES)));
+static CACHE: LazyLock<MatcherCache> = LazyLock::new(|| MatcherCache::new(MAX_CACHE_BYTES));
 static LARGE_BUILD: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 struct MatcherCache {
-    matchers: LruCache<String, Arc<Matcher>>,
-    bytes: usize,
-    max_bytes: usize,
+    matchers: Cache<String, Arc<Matcher>>,
 }
 
 impl MatcherCache {
-    fn new(max_bytes: usize) -> Self {
-        Self {
-            matchers: LruCache::unbounded(),
-            bytes: 0,
-            max_bytes,
-        }
+    fn new(max_bytes: u64) -> Self {
+        // A matcher that exceeds the limit displaces all others, because each request would otherwise build it again.
+        let weight = move |_: &String, matcher: &Arc<Matcher>| {
+            let bytes = max_bytes.min(matcher.memory_bytes() as u64);
+            u32::try_from(bytes).unwrap_or(u32::MAX)
+        };
+        let builder = Cache::builder().eviction_policy(EvictionPolicy::lru());
+        let matchers = builder.weigher(weight).max_capacity(max_bytes).build();
+        Self { matchers }
     }
 
-    fn insert(&mut self, key: String, matcher: Arc<Matcher>) {
-        self.bytes += matcher.memory_bytes();
-        while self.bytes > self.max_bytes
-            && let Some((_, oldest)) = self.matchers.pop_lru()
-        {
-            self.bytes -= oldest.memory_bytes();
-        }
-        if let Some(replaced) = self.matchers.put(key, matcher) {
-            self.bytes -= replaced.memory_bytes();
-        }
+    fn insert(&self, key: String, matcher: Arc<Matcher>) {
+        self.matchers.insert(key, matcher);
+        // Moka evicts only after 64 writes, which with large matchers would exceed the limit several times.
+        self.matchers.run_pending_tasks();
     }
 }
 
@@ -66,7 +61,7 @@ pub(super) async fn matcher(
         return Ok(None);
     }
     let key = cache_key(secrets, expected);
-    let cached = || CACHE.lock().matchers.get(&key).cloned();
+    let cached = || CACHE.matchers.get(&key);
     let mut _exclusive = None;
     if expected.bytes > LARGE_BYTES && cached().is_none() {
         _exclusive = Some(LARGE_BUILD.lock().await);
@@ -98,9 +93,7 @@ pub(super) async fn matcher(
     let mut matcher = built.map_err(|error| StoreError::Internal(error.to_string()))?;
     matcher.has_unreadable_values = has_unreadable_values;
     let matcher = Arc::new(matcher);
-    CACHE
-        .lock()
-        .insert(cache_key(secrets, &fingerprint), Arc::clone(&matcher));
+    CACHE.insert(cache_key(secrets, &fingerprint), Arc::clone(&matcher));
     Ok(Some(matcher))
 }
 
@@ -111,14 +104,20 @@ mod tests {
     #[test]
     fn the_cache_evicts_the_oldest_matchers_at_its_limit() {
         let matcher = Arc::new(Matcher::default());
-        let mut cache = MatcherCache::new(2 * matcher.memory_bytes());
+        let cache = MatcherCache::new(2 * matcher.memory_bytes() as u64);
         for key in ["a", "a", "b", "c"] {
             cache.insert(key.into(), Arc::clone(&matcher));
         }
-        assert_eq!(
-            Vec::from_iter(cache.matchers.iter().map(|(key, _)| key.as_str())),
-            ["c", "b"]
-        );
-        assert_eq!(cache.bytes, cache.max_bytes);
+        let is_cached = ["a", "b", "c"].map(|key| cache.matchers.contains_key(key));
+        assert_eq!(is_cached, [false, true, true]);
+    }
+
+    #[test]
+    fn a_matcher_that_exceeds_the_limit_is_cached_alone() {
+        let cache = MatcherCache::new(1);
+        for key in ["a", "b"] {
+            cache.insert(key.into(), Arc::default());
+        }
+        assert_eq!(["a", "b"].map(|key| cache.matchers.contains_key(key)), [false, true]);
     }
 }
