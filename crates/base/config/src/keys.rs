@@ -225,7 +225,7 @@ declare_keys! {
 declare_keys! {
     DrillsSection {
         schedule: LIVE,
-        max_pause_ms: LIVE,
+        max_pause_ms: LIVE.between(1, 86_400_000),
     }
 }
 
@@ -241,15 +241,15 @@ declare_keys! {
 
 declare_keys! {
     ConsulSection {
-        session_ttl_min: LIVE,
+        session_ttl_min: LIVE.between(0, 86_400),
     }
 }
 
 declare_keys! {
     Workflows {
-        task_retries: LIVE,
-        task_retry_interval: LIVE,
-        subgraph_retries: LIVE,
+        task_retries: LIVE.between(-1, 1_000_000),
+        task_retry_interval: LIVE.between(0, 1_000_000),
+        subgraph_retries: LIVE.between(-1, 1_000_000),
         spread_operations: RESTART,
         hooks_file: LIVE => Option::is_some,
         stuck_after: LIVE,
@@ -326,7 +326,7 @@ declare_keys! {
 declare_keys! {
     BackupSection {
         target: LIVE => without_final_slash,
-        segment_seconds: LIVE,
+        segment_seconds: LIVE.between(1, 86_400),
         passphrase_file: LIVE => Option::is_some,
         encrypt: LIVE,
         schedule: LIVE.retention(),

@@ -15,6 +15,9 @@ pub struct Scope {
     pub is_secret: bool,
     /// The key decides what is deleted, so retention pauses while the nodes have different values.
     pub is_retention: bool,
+    /// The least and the greatest value that the cluster stores. Existing files need not meet these limits, but a
+    /// mistake in a cluster setting would affect all nodes together.
+    pub range: Option<(i32, i32)>,
 }
 
 /// A key that describes the machine.
@@ -25,6 +28,7 @@ pub(crate) const NODE: Scope = Scope {
     needs_restart: true,
     is_secret: false,
     is_retention: false,
+    range: None,
 };
 
 /// A key that must be the same on all nodes, but that a node needs before it joins.
@@ -49,6 +53,11 @@ impl Scope {
     #[must_use]
     pub const fn cluster_only(mut self) -> Self {
         self.is_cluster_only = true;
+        self
+    }
+
+    pub(crate) const fn between(mut self, min: i32, max: i32) -> Self {
+        self.range = Some((min, max));
         self
     }
 

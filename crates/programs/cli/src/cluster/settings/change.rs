@@ -26,15 +26,6 @@ use conclave_node::settings::sources::{is_target_access, read_source};
 
 /// The smallest configuration file with which a node can join.
 const NEW_NODE: &str = "node: {name: new, address: 127.0.0.1}\ndata_dir: /var/lib/conclave";
-/// Limits that existing files need not meet. A mistake in a cluster setting would affect all nodes together.
-const RANGES: [(&str, f64, f64); 6] = [
-    ("backup.segment_seconds", 1.0, 86_400.0),
-    ("consul.session_ttl_min", 0.0, 86_400.0),
-    ("drills.max_pause_ms", 1.0, 86_400_000.0),
-    ("workflows.subgraph_retries", -1.0, 1e6),
-    ("workflows.task_retries", -1.0, 1e6),
-    ("workflows.task_retry_interval", 0.0, 1e6),
-];
 
 #[derive(clap::Args)]
 pub(crate) struct ChangeArgs {
@@ -99,7 +90,7 @@ impl<'a> Change<'a> {
 
     /// Sets a key, and reads the files that its value names. The placeholder of an export keeps the stored value.
     pub(crate) fn set(&mut self, name: &str, value: Value) -> Result<()> {
-        cluster_key(name)?;
+        let key = cluster_key(name)?;
         if value == HIDDEN {
             let is_stored = self.settings.values.contains_key(name);
             ensure!(
@@ -108,8 +99,9 @@ impl<'a> Change<'a> {
             );
             return Ok(());
         }
-        if let Some((_, min, max)) = RANGES.into_iter().find(|(key, ..)| *key == name) {
-            let is_in_range = value.as_f64().is_none_or(|number| (min..=max).contains(&number));
+        if let Some((min, max)) = key.scope.range {
+            let range = f64::from(min)..=f64::from(max);
+            let is_in_range = value.as_f64().is_none_or(|number| range.contains(&number));
             ensure!(is_in_range, "{name}: must be from {min} to {max}");
         }
         self.settings.set(name, value, &read_source)
