@@ -8,6 +8,7 @@ use conclave_status::details::Eligibility;
 use super::{Assignment, CONFIRMATION_TIMEOUT, DRAIN_TIMEOUT, LIFETIME};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+const _: () = assert!(super::LIFETIME.unscaled().as_millis() > 2 * RENEWAL_INTERVAL.as_millis());
 /// The interval while the previous holder's kernel may still respond to the neighbours.
 const TAKEOVER_INTERVAL: Duration = Duration::from_millis(200);
 const HANDOVER_INTERVAL: Duration = Duration::from_millis(25);
@@ -21,6 +22,7 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 const SLOW_CONNECTION_AGE: Duration = Duration::from_millis(250);
 /// How long new connections may be deferred. `cfy` has a connect timeout of five seconds.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+const _: () = assert!(super::prober::FAILURE_DELAY.unscaled().as_millis() > CLOSE_TIMEOUT.as_millis());
 
 /// The treatment of connections to the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -29,6 +29,11 @@ impl FailureTimeout {
         Self(Duration::from_secs(seconds))
     }
 
+    /// Returns the shortest value that the timeout can have, for the assertions that relate it to other durations.
+    pub const fn unscaled(self) -> Duration {
+        self.0
+    }
+
     /// Returns the timeout, multiplied by the configured scale.
     pub fn get(self) -> Duration {
         self.0 * timeout_scale()

@@ -14,6 +14,7 @@ const LOCK_FILE: &str = "/run/conclave-accounts.lock";
 const RUN_TIMEOUT: Duration = Duration::from_secs(90);
 /// This exceeds [`RUN_TIMEOUT`], so that one hung `useradd` does not fail the next caller too.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
+const _: () = assert!(LOCK_TIMEOUT.as_millis() > RUN_TIMEOUT.as_millis());
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Tries to create a system account without a login shell or home directory, and returns the error output of

@@ -22,6 +22,7 @@ const MAX_RUNNING_HOOKS_PER_TENANT: usize = 5;
 /// The time after which another manager repeats the hook of one that has failed.
 const LEASE: Duration = Duration::from_secs(30);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+const _: () = assert!(LEASE.as_millis() > 2 * RENEWAL_INTERVAL.as_millis());
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
 

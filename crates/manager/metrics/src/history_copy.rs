@@ -32,6 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// This timeout covers two queries on the source.
 const READ_TIMEOUT: Duration = Duration::from_secs(90);
+const _: () = assert!(READ_TIMEOUT.as_secs() > 2 * crate::server::QUERY_TIMEOUT_SECONDS);
 const ROUND_ALLOWANCE: Duration = Duration::from_secs(300);
 const MEASUREMENTS_PER_BATCH: usize = 40;
 

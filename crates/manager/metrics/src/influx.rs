@@ -21,6 +21,7 @@ pub(crate) const SOCKET: &str = "socket";
 const ADMIN_USER: &str = "conclave";
 /// Timeout for one request. It is longer than InfluxDB's query timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
+const _: () = assert!(REQUEST_TIMEOUT.as_secs() > crate::server::QUERY_TIMEOUT_SECONDS);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// An error from storing or querying metrics.

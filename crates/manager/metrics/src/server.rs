@@ -19,6 +19,8 @@ use crate::rollup_cache::RollupCache;
 pub(crate) const MAX_ROWS: usize = 1_000_000;
 /// Maximum number of series of a tenant. InfluxDB keeps their index in memory.
 pub(crate) const MAX_SERIES: usize = 1_000_000;
+/// InfluxDB cancels a query after this time.
+pub(crate) const QUERY_TIMEOUT_SECONDS: u64 = 30;
 const PROGRAM: &str = "influxd";
 /// The address of InfluxDB's TCP ports, which cannot be disabled. Its backup port has no authentication. Linux lets a
 /// server listen on a multicast address, but makes no TCP connection to one.
@@ -58,7 +60,8 @@ fn config(root: &str) -> String {
          [data]\ndir = \"{root}/data\"\nwal-dir = \"{root}/wal\"\n\
          query-log-enabled = false\ncache-max-memory-size = \"512m\"\n\
          max-series-per-database = {MAX_SERIES}\n\
-         [coordinator]\nquery-timeout = \"30s\"\nmax-concurrent-queries = 32\nmax-select-buckets = 100000\n\
+         [coordinator]\nquery-timeout = \"{QUERY_TIMEOUT_SECONDS}s\"\n\
+         max-concurrent-queries = 32\nmax-select-buckets = 100000\n\
          [monitor]\nstore-enabled = false\n[subscriber]\nenabled = false\n[continuous_queries]\nenabled = false\n\
          [logging]\nlevel = \"warn\"\nsuppress-logo = true\n\
          [http]\nbind-address = \"{UNREACHABLE_ADDRESS}\"\nunix-socket-enabled = true\n\

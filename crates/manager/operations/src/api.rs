@@ -12,8 +12,9 @@ use serde_json::Value;
 use crate::call::OperationCall;
 use crate::services::ServiceError;
 
-/// Timeout for one request, including retries. It is below the 30 s timeout of the `ctx` command.
+/// Timeout for one request, including retries. It is below the timeout of the `ctx` command.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+const _: () = assert!(crate::ctx_command::DEFAULT_TIMEOUT_SECS > REQUEST_TIMEOUT.as_secs());
 /// The request goes to another manager after this long without progress.
 const FIRST_STALL_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(6);
 /// Later attempts get most of the remaining time, because the request itself may be slow.

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::python_text;
 
 /// Default request timeout, in seconds.
-const DEFAULT_TIMEOUT_SECS: u64 = 30;
+pub(crate) const DEFAULT_TIMEOUT_SECS: u64 = 30;
 
 const USAGE: &str =
     "usage: ctx [-t|--timeout SECONDS] [--socket-url URL] [-j|--json-output] [--json-arg-prefix PREFIX] WORD...

@@ -12,6 +12,7 @@ pub(crate) const MIN_PAUSE: Duration = Duration::from_secs(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The limit spans several retries, so that the backoff after an outage does not make a job overdue.
 const MAX_AGE: Duration = Duration::from_secs(300);
+const _: () = assert!(MAX_AGE.as_millis() > 2 * MAX_RETRY_DELAY.as_millis());
 
 /// Declares a job whose round is a pass over all directories.
 pub(crate) fn maintenance_job(name: &'static str) -> Job {

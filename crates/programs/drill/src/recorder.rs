@@ -20,6 +20,7 @@ use crate::protocol::DrillState;
 /// How long the lock outlasts its last renewal and the current fault.
 const LOCK_TTL: FailureTimeout = FailureTimeout::from_secs(20);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+const _: () = assert!(LOCK_TTL.unscaled().as_millis() > 2 * RENEWAL_INTERVAL.as_millis());
 /// The margin around a fault's window. It covers clock skew and the uncertain start of an outage.
 const WINDOW_MARGIN: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);

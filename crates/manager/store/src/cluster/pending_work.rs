@@ -16,6 +16,10 @@ pub(crate) const WORK_CHANNEL: &str = "conclave_work";
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// One locked table must not block the jobs that use other tables.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// A job starts polling this long before scheduled work is due.
+const LOOKAHEAD: Duration = Duration::from_secs(15);
+// Work would otherwise become due while the result of the previous check still hides it.
+const _: () = assert!(LOOKAHEAD.as_millis() > CHECK_INTERVAL.as_millis() + CHECK_TIMEOUT.as_millis());
 
 /// A kind of work that a background job polls for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -32,7 +36,8 @@ pub enum WorkKind {
     RequestCleanup,
 }
 
-/// Each kind has a name, and a query that returns a row if its job may have work before the next check.
+/// Each kind has a name, and a query that returns a row if its job may have work before the next check. `$1` is
+/// the lookahead in seconds.
 const KINDS: [(WorkKind, &str, &str); 10] = [
     (
         WorkKind::Executions,
@@ -40,7 +45,7 @@ const KINDS: [(WorkKind, &str, &str); 10] = [
         concat!(
             "SELECT FROM executions WHERE status NOT IN ",
             ended!(),
-            " AND (status <> 'scheduled' OR scheduled_for <= now() + interval '15 seconds')"
+            " AND (status <> 'scheduled' OR scheduled_for <= now() + $1::float8 * interval '1 s')"
         ),
     ),
     (
@@ -54,7 +59,7 @@ const KINDS: [(WorkKind, &str, &str); 10] = [
     (
         WorkKind::Schedules,
         "schedules",
-        "SELECT FROM execution_schedules WHERE enabled AND next_occurrence <= now() + interval '15 seconds'",
+        "SELECT FROM execution_schedules WHERE enabled AND next_occurrence <= now() + $1::float8 * interval '1 s'",
     ),
     (
         WorkKind::PluginUpdates,
@@ -89,7 +94,7 @@ const KINDS: [(WorkKind, &str, &str); 10] = [
     (
         WorkKind::RequestCleanup,
         "request_cleanup",
-        "SELECT FROM requests.file_cleanups WHERE due_at <= now() + interval '15 seconds'
+        "SELECT FROM requests.file_cleanups WHERE due_at <= now() + $1::float8 * interval '1 s'
         UNION ALL SELECT WHERE (SELECT min(expires_at) FROM requests.idempotency_keys) <= now()",
     ),
 ];
@@ -164,7 +169,7 @@ impl Store {
     async fn kinds_without_work(&self) -> Result<HashSet<WorkKind>, StoreError> {
         let columns = KINDS.map(|(_, name, query)| format!("EXISTS ({query}) AS {name}"));
         let sql = format!("SELECT {}", columns.join(", "));
-        let row = self.client().await?.read_one(&sql, &[]).await?;
+        let row = self.client().await?.read_one(&sql, &[&LOOKAHEAD.as_secs_f64()]).await?;
         let idle = KINDS.iter().filter(|(_, name, _)| !row.get::<_, bool>(*name));
         Ok(idle.map(|(kind, ..)| *kind).collect())
     }

@@ -24,6 +24,7 @@ use crate::{Store, StoreError};
 /// PostgreSQL rolls back the transaction of a manager that is silent for this long, which releases its locks.
 const IDLE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(30);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+const _: () = assert!(IDLE_TIMEOUT.unscaled().as_millis() > 2 * HEARTBEAT_INTERVAL.as_millis());
 /// Maximum time that a request waits for a lock. It occupies a pooled connection while it waits.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
