@@ -11,8 +11,19 @@ use serde_json::{Error, Value};
 ///
 /// `T` may consist of structs with `#[serde(default)]`, maps, lists, strings, `bool`, `u64` and `Value`, which accept
 /// every document. A field of any other type must use [`if_valid`], or a mismatch yields the default for all of `T`.
+/// That is a mistake in `T`, which the log reports.
 pub fn read<'a, T: Deserialize<'a> + Default>(document: &'a Value) -> T {
-    T::deserialize(Lenient(document)).unwrap_or_default()
+    T::deserialize(Lenient(document)).unwrap_or_else(|error| {
+        // The error's text can quote the document, which may contain secrets.
+        let category = error.classify();
+        let type_name = std::any::type_name::<T>();
+        tracing::error!(
+            type_name,
+            ?category,
+            "failed to decode a stored document; reading it as empty"
+        );
+        T::default()
+    })
 }
 
 /// Deserializes a field as `None` unless its value is a valid `T`.
