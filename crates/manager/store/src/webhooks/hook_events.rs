@@ -7,12 +7,10 @@ use conclave_types::ExecutionId;
 use jiff::Timestamp;
 use serde_json::Value;
 
+use super::queue::{CLAIM, IS_DUE, IS_EXPIRED};
 use crate::cluster::hold::NO_HOLD;
 use crate::users::authority::Bookkeeping;
 use crate::{Store, StoreError};
-
-/// SQL condition: no manager is running the event's hook. A time that is far ahead was stored by a wrong clock.
-const IS_DUE: &str = "next_attempt_at NOT BETWEEN now() + interval '1 ms' AND now() + interval '1 hour'";
 
 /// An event whose hook one manager runs.
 #[derive(Debug, Clone)]
@@ -52,8 +50,7 @@ impl Store {
         lease: Duration,
     ) -> Result<Option<ClaimedHookEvent>, StoreError> {
         let sql = format!(
-            "UPDATE health.hook_events e
-            SET attempts = attempts + 1, next_attempt_at = now() + make_interval(secs => $2)
+            "UPDATE health.hook_events e SET {CLAIM}
             WHERE position = (
                 SELECT position FROM health.hook_events WHERE {IS_DUE} AND tenant_name <> ALL($1) AND {NO_HOLD}
                 ORDER BY position LIMIT 1 FOR UPDATE SKIP LOCKED)
@@ -95,9 +92,7 @@ impl Store {
 
     /// Gives up the events that have waited for three days. Returns their number.
     pub async fn hook_events_expire(&self) -> Result<u64, StoreError> {
-        let sql = format!(
-            "DELETE FROM health.hook_events WHERE created_at < health.trusted_now() - interval '3 days' AND {NO_HOLD}"
-        );
+        let sql = format!("DELETE FROM health.hook_events WHERE {IS_EXPIRED} AND {NO_HOLD}");
         self.writer(&Bookkeeping).await?.write(&sql, &[]).await
     }
 }

@@ -1,6 +1,7 @@
 //! The webhooks of tenants, and their logs.
 
 pub(crate) mod hook_events;
+mod queue;
 pub(crate) mod webhook_deliveries;
 
 use conclave_model::{TenantName, WebhookDelivery, WebhookEvent, WebhookName};

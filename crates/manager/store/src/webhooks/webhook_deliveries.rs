@@ -5,6 +5,7 @@ use std::time::Duration;
 use conclave_model::WebhookEvent;
 use uuid::Uuid;
 
+use super::queue::{CLAIM, IS_DUE, IS_EXPIRED};
 use crate::cluster::hold::NO_HOLD;
 use crate::connection::decode;
 use crate::users::authority::Bookkeeping;
@@ -38,16 +39,14 @@ impl Store {
         webhook: Option<i64>,
         lease: Duration,
     ) -> Result<Vec<ClaimedDelivery>, StoreError> {
-        // A time that is far ahead was stored while the clock was wrong.
         let sql = format!(
-            "UPDATE health.webhook_deliveries d
-            SET attempts = attempts + 1, last_attempt_at = now(), next_attempt_at = now() + make_interval(secs => $2)
+            "UPDATE health.webhook_deliveries d SET {CLAIM}, last_attempt_at = now()
             FROM webhooks w
             WHERE ($1::bigint IS NULL OR w.row_id = $1) AND d.state = 'pending' AND {NO_HOLD}
                 AND d.position = (
                     SELECT min(position) FROM health.webhook_deliveries
                     WHERE webhook_row_id = w.row_id AND state = 'pending')
-                AND d.next_attempt_at NOT BETWEEN now() + interval '1 ms' AND now() + interval '1 hour'
+                AND {IS_DUE}
             RETURNING d.event, d.id, d.position, d.attempts AS attempt,
                 w.row_id, w.tenant_name, w.name, w.receiver, w.format, w.console_url"
         );
@@ -91,12 +90,14 @@ impl Store {
     pub async fn deliveries_expire(&self) -> Result<(), StoreError> {
         let client = self.writer(&Bookkeeping).await?;
         // After a long outage of the cluster, each webhook gets an attempt before anything expires.
-        let sql = "UPDATE health.webhook_deliveries SET state = 'failed',
+        let sql = format!(
+            "UPDATE health.webhook_deliveries SET state = 'failed',
                 last_error = 'not delivered within three days' || coalesce(': ' || last_error, '')
-            WHERE state = 'pending' AND created_at < health.trusted_now() - interval '3 days'
+            WHERE state = 'pending' AND {IS_EXPIRED}
                 AND webhook_row_id IN (SELECT webhook_row_id FROM health.webhook_deliveries WHERE state = 'pending'
-                    AND last_error IS NOT NULL AND last_attempt_at > now() - interval '10 minutes')";
-        client.write(sql, &[]).await?;
+                    AND last_error IS NOT NULL AND last_attempt_at > now() - interval '10 minutes')"
+        );
+        client.write(&sql, &[]).await?;
         let sql = "DELETE FROM health.webhook_deliveries d USING webhooks w, LATERAL (
                 SELECT position FROM health.webhook_deliveries WHERE webhook_row_id = w.row_id AND state <> 'pending'
                 ORDER BY position DESC OFFSET $1 LIMIT 10000) surplus
