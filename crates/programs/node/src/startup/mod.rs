@@ -1,11 +1,11 @@
 //! Starts the components of a node, from the control plane upwards. [`start_node`] lists the stages in their order.
 
-mod application;
 mod control_plane;
 mod health;
 mod listeners;
 mod storage;
 mod virtual_ip;
+mod workflows;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -132,7 +132,7 @@ pub(crate) async fn start_node(
     };
     joining.start(&task_groups.services);
     let archive_flush = backups.shutdown_flush();
-    let application = application::start(&startup, &control_plane, &storage).await?;
+    let application = workflows::start(&startup, &control_plane, &storage).await?;
     let components = Components {
         control_plane,
         storage,
@@ -152,10 +152,10 @@ pub(crate) async fn start_node(
     listeners::serve_redirect(&startup);
 
     let is_embedded = preflight.config_file.is_none();
-    let api = application::start_api(&startup, &components, &health, is_embedded)?;
+    let api = workflows::start_api(&startup, &components, &health, is_embedded)?;
     listeners::serve_loopback(&startup, &components.control_plane, &api);
     let routes = ApiRoutes::start(&startup, &components, api)?;
-    let drills = application::start_drills(&startup, &components, &health, preflight.config_file)?;
+    let drills = workflows::start_drills(&startup, &components, &health, preflight.config_file)?;
     let ports = ApiPorts {
         rest: listeners.rest,
         internal: listeners.internal,
