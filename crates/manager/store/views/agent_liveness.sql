@@ -1,4 +1,3 @@
-CREATE OR REPLACE VIEW agent_liveness AS
 -- The only definition of a live agent: it reaches both the API and a broker.
 SELECT a.tenant_name, a.name, a.node_instance_id, a.queue,
     CASE WHEN a.state = 'started' AND NOT (c.has_api AND c.has_broker) THEN 'nonresponsive' ELSE a.state END AS state,
@@ -15,4 +14,4 @@ LATERAL (SELECT
     -- A failed check expires, because managers of version 0.4 do not repeat it.
     NOT coalesce(a.broker_seen_at < least(a.broker_checked_at, now() - t.timeout)
         AND a.broker_checked_at > now() - t.timeout - interval '1 min', false) AS has_broker,
-    greatest(a.last_seen, a.broker_seen_at, CASE WHEN a.duplicate_host IS NULL THEN a.refused_at END) AS last_contact) c;
+    greatest(a.last_seen, a.broker_seen_at, CASE WHEN a.duplicate_host IS NULL THEN a.refused_at END) AS last_contact) c

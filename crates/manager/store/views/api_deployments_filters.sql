@@ -1,11 +1,5 @@
-CREATE OR REPLACE VIEW api_deployments_filters AS
 SELECT f.id, f.tenant_name, f.created_at, f.updated_at, f.visibility, f.created_by,
-    jsonb_build_object(
-        'id', f.id, 'tenant_name', f.tenant_name, 'visibility', f.visibility, 'resource_availability', f.visibility,
-        'private_resource', f.visibility = 'private', 'created_by', f.created_by, 'created_at', api_time(f.created_at),
-        'updated_at', api_time(f.updated_at), 'value', f.rules, 'is_system_filter', f.is_system,
-        'labels_filter_rules', jsonb_path_query_array(f.rules, '$[*] ? (@.type == "label")'),
-        'attrs_filter_rules', jsonb_path_query_array(f.rules, '$[*] ? (@.type == "attribute")')) AS object
+    jsonb_build_object({fields}) AS object
 FROM (
     SELECT d.id, d.tenant_name, d.created_at, d.updated_at, d.visibility, u.username AS created_by, d.rules, false AS is_system
     FROM deployments_filters d JOIN users u ON u.id = d.created_by
@@ -15,4 +9,4 @@ FROM (
         ('csys-environment-filter', '[{"key": "csys-obj-type", "values": ["environment"], "operator": "any_of", "type": "label"},
             {"key": "csys-obj-parent", "values": [], "operator": "is_null", "type": "label"}]'),
         ('csys-service-filter', '[{"key": "csys-obj-type", "values": ["environment"], "operator": "is_not", "type": "label"}]'),
-        ('csys-k8s-filter', '[{"key": "obj-type", "values": ["k8s"], "operator": "any_of", "type": "label"}]')) s (id, rules)) f;
+        ('csys-k8s-filter', '[{"key": "obj-type", "values": ["k8s"], "operator": "any_of", "type": "label"}]')) s (id, rules)) f

@@ -1,11 +1,6 @@
-CREATE OR REPLACE VIEW api_execution_groups AS
 SELECT g.id::text AS id, g.tenant_name, g.created_at, g.visibility, u.username AS created_by, g.workflow_id,
     d.id AS deployment_group_id, g.concurrency,
-    jsonb_build_object(
-        'id', g.id, 'tenant_name', g.tenant_name, 'visibility', g.visibility, 'resource_availability', g.visibility,
-        'private_resource', g.visibility = 'private', 'created_by', u.username, 'created_at', api_time(g.created_at),
-        'workflow_id', g.workflow_id, 'deployment_group_id', d.id, 'concurrency', g.concurrency, 'success_group_id', s.id,
-        'failure_group_id', f.id, 'execution_ids', members.ids, 'status', members.status) AS object
+    jsonb_build_object({fields}) AS object
 FROM execution_groups g
 JOIN users u ON u.id = g.created_by
 LEFT JOIN deployment_groups d ON d.row_id = g.deployment_group_row_id
@@ -18,4 +13,4 @@ CROSS JOIN LATERAL (
         WHEN bool_and(e.status = 'pending') THEN 'pending'
         WHEN bool_and(e.status IN ('pending', 'queued', 'scheduled')) THEN 'queued'
         ELSE 'started' END AS status
-    FROM executions e WHERE e.execution_group_id = g.id) members;
+    FROM executions e WHERE e.execution_group_id = g.id) members

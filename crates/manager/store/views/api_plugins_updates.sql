@@ -1,15 +1,6 @@
-CREATE OR REPLACE VIEW api_plugins_updates AS
 SELECT p.id::text AS id, p.tenant_name, p.created_at, shown.visibility, u.username AS created_by, b.id AS blueprint_id, p.state,
     p.execution_id::text AS execution_id,
-    jsonb_build_object(
-        'id', p.id, 'tenant_name', p.tenant_name, 'visibility', shown.visibility, 'resource_availability', shown.visibility,
-        'private_resource', b.visibility = 'private', 'created_by', u.username, 'created_at', api_time(p.created_at),
-        'state', p.state, 'blueprint_id', b.id, 'temp_blueprint_id', NULL, 'execution_id', p.execution_id,
-        'forced', p.is_forced,
-        'all_tenants', coalesce((SELECT e.parameters ? 'all_tenants' FROM executions e WHERE e.id = p.execution_id), false),
-        'deployments_to_update', parts.ids,
-        'deployments_per_tenant', jsonb_build_object(p.tenant_name, '[]'::jsonb) || tenants.ids,
-        'deployments_not_updated', parts.failed) AS object
+    jsonb_build_object({fields}) AS object
 FROM plugins_updates p
 JOIN blueprints b ON b.row_id = p.blueprint_row_id
 JOIN users u ON u.id = p.created_by
@@ -28,4 +19,4 @@ CROSS JOIN LATERAL (
     SELECT coalesce(jsonb_object_agg(tenant_name, ids), '{}') AS ids FROM (
         SELECT d.tenant_name, jsonb_agg(d.id ORDER BY d.id) AS ids
         FROM plugins_update_parts x JOIN deployments d ON d.row_id = x.deployment_row_id
-        WHERE x.plugins_update_id = p.id GROUP BY 1) by_tenant) tenants;
+        WHERE x.plugins_update_id = p.id GROUP BY 1) by_tenant) tenants

@@ -1,4 +1,3 @@
-CREATE OR REPLACE VIEW deployment_states AS
 SELECT s.*, CASE
         WHEN s.status IN ('pending', 'started', 'queued', 'scheduled', 'cancelling', 'force_cancelling', 'kill_cancelling')
             THEN 'in_progress'
@@ -18,4 +17,4 @@ FROM (SELECT d.row_id, d.labels @> '[{"key": "csys-obj-type", "value": "environm
         NOT EXISTS (SELECT FROM node_instances i WHERE i.deployment_row_id = d.row_id AND i.state <> 'started' OFFSET 0) AS is_active
         OFFSET 0) instances
     LEFT JOIN LATERAL (SELECT e.id, e.workflow_id, e.status, e.total_operations, e.finished_operations FROM executions e
-        WHERE e.deployment_row_id = d.row_id ORDER BY e.created_at DESC LIMIT 1) latest ON true) s;
+        WHERE e.deployment_row_id = d.row_id ORDER BY e.created_at DESC LIMIT 1) latest ON true) s

@@ -1,6 +1,5 @@
-CREATE OR REPLACE VIEW managed_tenants AS
 SELECT r.username, r.tenant_name FROM tenant_roles r WHERE r.role = 'manager'
 UNION ALL
 SELECT u.username, t.name FROM users u CROSS JOIN tenants t
 WHERE u.id = 0 OR u.role = 'sys_admin' OR EXISTS (
-    SELECT FROM user_group_members m JOIN user_groups g ON g.id = m.group_id WHERE m.user_id = u.id AND g.role = 'sys_admin');
+    SELECT FROM user_group_members m JOIN user_groups g ON g.id = m.group_id WHERE m.user_id = u.id AND g.role = 'sys_admin')

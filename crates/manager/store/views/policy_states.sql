@@ -1,4 +1,3 @@
-CREATE OR REPLACE VIEW policy_states AS
 SELECT d.row_id AS deployment_row_id, g.key AS group_name, p.key AS policy, p.value ->> 'type' AS type,
     CASE WHEN pause.paused_by IS NOT NULL THEN 'paused' WHEN e.error IS NOT NULL THEN 'misconfigured'
         ELSE coalesce(most_urgent.record ->> 'state', 'watching') END AS state,
@@ -14,4 +13,4 @@ LEFT JOIN LATERAL (SELECT r.record FROM health.heal_records r
     ORDER BY array_position(
         '{held,backoff,healing,waiting,misconfigured,silent,metrics_missing,watching}', r.record ->> 'state'), r.host
     LIMIT 1) most_urgent ON true
-WHERE d.groups @? '$.*.policies.*';
+WHERE d.groups @? '$.*.policies.*'

@@ -6,7 +6,6 @@ pub(crate) mod health;
 pub(crate) mod health_page;
 mod history;
 mod nested;
-pub(crate) mod projection;
 mod removal;
 mod resource;
 mod rules;
@@ -395,7 +394,7 @@ fn page_statement(
         if selection.contains("'deployment_status'") {
             fields.push("deployment_status".to_owned());
         }
-        projection::view_with_fields(view, &fields)
+        crate::schema::views::view_with_fields(view, &fields)
     });
     let source = source.as_deref().unwrap_or(view);
     let sql = if resource.is_large() && size.is_some() {

@@ -8,6 +8,7 @@ pub(crate) mod concurrent_index;
 pub(crate) mod identity;
 pub(crate) mod recovered;
 pub mod tables;
+mod view_fields;
 pub(crate) mod views;
 
 use std::fmt;

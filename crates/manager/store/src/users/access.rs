@@ -10,8 +10,8 @@ use conclave_model::{DeploymentId, TenantName, Username, VisibilityLevel};
 use serde::de::DeserializeOwned;
 
 use crate::connection::Transaction;
-use crate::list::projection::view_with_fields;
 use crate::list::{ListQuery, conditions};
+use crate::schema::views::view_with_fields;
 use crate::{JsonText, ObjectId, WritableResource};
 use crate::{Resource, Store, StoreError, TenantUser};
 
