@@ -325,7 +325,7 @@ impl BackupTarget {
             Some(cached) => cached,
             None => {
                 let passphrase = passphrase.clone();
-                let unwrap = move || {
+                let unwrap = move || -> std::io::Result<UnwrappedKey> {
                     let bytes = STANDARD.decode(&wrapped).ok();
                     let key = bytes.and_then(|bytes| TargetKey::unwrap(&bytes, &passphrase).ok());
                     Ok(UnwrappedKey {
