@@ -40,7 +40,7 @@ async fn populated_store(server: &TestPostgres, rows: u32) -> Store {
         client.batch_execute(statement).await.unwrap();
     }
     client.batch_execute(&format!("SET test.rows = {rows}")).await.unwrap();
-    client.batch_execute(include_str!("tests/rows.sql")).await.unwrap();
+    client.batch_execute(include_str!("rows.sql")).await.unwrap();
     store
 }
 
