@@ -142,7 +142,7 @@ fn command_names(parent: &Command) -> Vec<String> {
     names
 }
 
-/// Reads the Rust files below a directory, without tests and simulations.
+/// Reads the Rust files below a directory, without tests, simulations and comment lines.
 fn read_sources(dir: &Path, sources: &mut BTreeMap<String, String>) {
     for entry in dir.read_dir().unwrap() {
         let path = entry.unwrap().path();
@@ -164,7 +164,9 @@ fn read_sources(dir: &Path, sources: &mut BTreeMap<String, String>) {
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = std::fs::read_to_string(&path).unwrap();
             let code = text.split("mod tests {").next().unwrap();
-            sources.insert(path.display().to_string(), code.to_owned());
+            let lines = code.split_inclusive('\n');
+            let statements = lines.filter(|line| !line.trim_start().starts_with("//"));
+            sources.insert(path.display().to_string(), statements.collect());
         }
     }
 }
