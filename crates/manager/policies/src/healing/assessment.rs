@@ -46,6 +46,7 @@ impl Assessment<'_> {
             record.has_reported = true;
             record.is_misconfigured = false;
         }
+        record.outage_start = record.outage_start.or(self.clock.outage_start);
         let contact = self.clock.now - self.silence.age;
         if !self.silence.is_overdue() {
             record.last_contact = None;
@@ -100,10 +101,14 @@ impl Assessment<'_> {
 
     fn finding(&self, record: &mut Record) -> Finding {
         record.timeout_from.get_or_insert(self.clock.now);
+        let timeout = self.timeout();
         if !self.silence.is_overdue() {
+            let responded_for = self.observed_for(record) - self.silence.age;
+            if responded_for >= timeout {
+                record.outage_start = None;
+            }
             return Finding::Responding;
         }
-        let timeout = self.timeout();
         let has_timed_out = self.silence.age >= timeout;
         if record.is_released && has_timed_out && self.clock.now - self.clock.available_since >= timeout {
             return Finding::Dead;
@@ -112,6 +117,7 @@ impl Assessment<'_> {
         let silent_hosts = self.census.silent_in_tenant(self.host, self.silence, timeout);
         if let Some(description) = outage(UnknownHosts::Ignore) {
             record.outage_size = silent_hosts;
+            record.outage_start.get_or_insert(self.clock.now - self.silence.age);
             record.timeout_from = None;
             return if has_timed_out {
                 Finding::Outage(description)

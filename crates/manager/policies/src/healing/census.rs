@@ -15,6 +15,8 @@ pub(super) struct Silence {
     pub(super) age: f64,
     /// The expected time between two contacts.
     pub(super) period: f64,
+    /// The time since the start of an outage that this silence may continue. It is at least `age`.
+    outage_age: f64,
 }
 
 impl Silence {
@@ -24,9 +26,12 @@ impl Silence {
         // Without heartbeats, the last contact may be a point that arrived just before this manager started.
         let assumed_age = host.heartbeat.is_none().then_some(host.tracked_for);
         let ages = [host.agent_age, host.metric_age, stored_age.or(assumed_age)];
+        let age = ages.into_iter().flatten().reduce(f64::min).unwrap_or(host.tracked_for);
+        let outage_starts = host.watches.iter().filter_map(|watch| watch.record.outage_start);
         Self {
-            age: ages.into_iter().flatten().reduce(f64::min).unwrap_or(host.tracked_for),
+            age,
             period: contact_period(host),
+            outage_age: outage_starts.map(|start| now - start).fold(age, f64::max),
         }
     }
 
@@ -89,11 +94,13 @@ impl Members {
         self.ages.sort_by(f64::total_cmp);
     }
 
-    /// Compares the members with one silent host. Members that fell silent more than `window` before it do not count.
+    /// Compares the members with one silent host. Members that fell silent more than `window` before it do not count,
+    /// unless the host has only briefly returned from the same outage.
     fn count(&self, silence: Silence, window: f64, unknown: UnknownHosts) -> Count {
         let overdue_for = silence.age - silence.period;
         let responding = self.ages.partition_point(|age| *age < overdue_for);
-        let mut silent = self.overdue.partition_point(|time| *time <= silence.age + window);
+        let longest_silence = silence.outage_age + window;
+        let mut silent = self.overdue.partition_point(|time| *time <= longest_silence);
         if unknown == UnknownHosts::AssumeSilent {
             silent += self.ages.len() - responding;
         }

@@ -13,13 +13,18 @@ pub struct Clock {
     pub now: f64,
     /// The end of the managers' last outage.
     pub available_since: f64,
+    /// The start of the managers' outage, in the first round after it.
+    #[serde(skip)]
+    pub outage_start: Option<f64>,
 }
 
 impl Clock {
     /// Adds the time since the last round. A jump of the database's clock counts as an outage.
     pub fn advance(&mut self, elapsed: f64) {
+        let was_outage = !(0.0..=MAX_ROUND_GAP).contains(&elapsed);
+        self.outage_start = was_outage.then_some(self.now);
         self.now += elapsed.max(0.0);
-        if !(0.0..=MAX_ROUND_GAP).contains(&elapsed) {
+        if was_outage {
             self.available_since = self.now;
         }
     }
@@ -80,6 +85,8 @@ pub struct Record {
     pub is_blocked: bool,
     /// The lowest number of the tenant's silent hosts since the present silence was last part of an outage, or 0.
     pub outage_size: usize,
+    /// The start of an outage of the network or the managers, until the host has responded for a whole timeout.
+    pub outage_start: Option<f64>,
     /// The error of the last attempt, if its workflow could not start.
     pub start_error: Option<String>,
 }

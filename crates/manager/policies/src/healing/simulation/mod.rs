@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng};
 use super::HostState;
 use world::{INTERVAL, Machine, Mutant, Outcome, World};
 
-const INCIDENTS: [fn(&mut Simulation) -> Outcome; 13] = [
+const INCIDENTS: [fn(&mut Simulation) -> Outcome; 15] = [
     Simulation::single_death,
     Simulation::network_outage,
     Simulation::manager_outage,
@@ -28,6 +28,8 @@ const INCIDENTS: [fn(&mut Simulation) -> Outcome; 13] = [
     Simulation::other_tenant_dies,
     Simulation::other_hosts_are_long_dead,
     Simulation::outage_is_seen_by_hosts_without_policy,
+    Simulation::one_host_returns_briefly,
+    Simulation::host_dies_after_an_outage_beside_long_dead_hosts,
 ];
 /// The time in which every agent sends a heartbeat, with some slack.
 const CONTACT_TIME: u32 = 40;
@@ -106,6 +108,13 @@ impl Simulation {
         }
     }
 
+    fn cut_tenant(&mut self, tenant: usize, end: u32) {
+        let machines = self.world.machines.iter_mut();
+        for machine in machines.filter(|machine| machine.tenant == tenant) {
+            machine.cut_until(end);
+        }
+    }
+
     fn single_death(&mut self) -> Outcome {
         self.victim().is_dead = true;
         let before_takeover = self.between(0..self.world.timeout);
@@ -144,6 +153,27 @@ impl Simulation {
         self.world.run(duration + self.deadline())?;
         self.world
             .expect("no new heal", 1, |machines| count_heals(machines) == heals)
+    }
+
+    /// Only one host of a tenant gets through between outages of the network, or of the network and the managers.
+    fn one_host_returns_briefly(&mut self) -> Outcome {
+        let tenant = self.victim().tenant;
+        self.add_machine(tenant).lacks_policy = self.choose(&[false, true]);
+        self.world.run(self.deadline() + CONTACT_TIME)?;
+        for _ in 0..self.between(1..4) {
+            let duration = self.between(CONTACT_TIME..5 * self.deadline());
+            self.cut_tenant(tenant, u32::MAX);
+            if self.choose(&[false, true]) {
+                self.world.managers_down_until = self.world.now + duration;
+            }
+            self.world.run(duration)?;
+            self.victim().cut_until(0);
+            let contact_time = self.victim().metric_interval.min(self.victim().heartbeat);
+            self.world.run(contact_time)?;
+        }
+        let duration = 3 * self.deadline();
+        self.cut_tenant(tenant, self.world.now + duration);
+        self.world.run(duration + self.deadline())
     }
 
     fn one_channel_fails(&mut self) -> Outcome {
@@ -258,6 +288,22 @@ impl Simulation {
         self.world.run(2 * self.deadline())?;
         self.single_death()
     }
+
+    /// The hosts that died before an outage do not count at its end, and none counts once the host has recovered.
+    fn host_dies_after_an_outage_beside_long_dead_hosts(&mut self) -> Outcome {
+        let tenant = self.victim().tenant;
+        self.kill_new_hosts(tenant)?;
+        let died_before_outage = self.choose(&[false, true]);
+        if died_before_outage {
+            self.world.run(2 * self.deadline())?;
+        }
+        self.world.managers_down_until = self.world.now + 100;
+        self.world.run(100 + CONTACT_TIME)?;
+        if !died_before_outage {
+            self.world.run(2 * self.deadline())?;
+        }
+        self.single_death()
+    }
 }
 
 #[test]
@@ -321,6 +367,8 @@ fn every_mutant_is_detected() {
         Mutant::NeverHolds,
         Mutant::MergesTenants,
         Mutant::CountsLongDeadHosts,
+        Mutant::ForgetsOutage,
+        Mutant::RemembersOutageForever,
         Mutant::KeepsOldTimeout,
         Mutant::HasNoLimit,
         Mutant::HasNoBackoff,
