@@ -2,10 +2,10 @@
 
 use conclave_cluster_state::backup::RecoveryPoint;
 use conclave_cluster_state::database::Lsn;
-use jiff::Timestamp;
 
 use crate::Manifest;
 use crate::plan::Inventory;
+use crate::state::ExactTimes;
 use crate::wal::History;
 
 /// The maximum number of candidates. More accumulate only while nothing is archived.
@@ -20,8 +20,8 @@ pub(crate) struct Coverage<'a> {
     pub(crate) wal_until: Lsn,
     /// The position up to which the files and keys are completely archived.
     pub(crate) state_until: Lsn,
-    /// A restore to an earlier time could bring back files and keys that had been deleted long before.
-    pub(crate) state_exact_since: Timestamp,
+    /// A restore to another time could give much later files and keys, and bring back deleted ones.
+    pub(crate) state_times: &'a ExactTimes,
 }
 
 impl Coverage<'_> {
@@ -54,7 +54,7 @@ impl Coverage<'_> {
 
     fn reaches(&self, point: RecoveryPoint) -> bool {
         let follows = |backup: &Manifest| backup.ended_at <= point.time && point.lsn <= self.contiguous_until(backup);
-        let has_state = self.state_exact_since <= point.time && point.lsn <= self.state_until;
+        let has_state = self.state_times.contains(point.time) && point.lsn <= self.state_until;
         has_state && self.backups().pop().is_some_and(follows)
     }
 
@@ -137,7 +137,7 @@ mod tests {
                 history: &history,
                 wal_until: lsn(wal_until, 0),
                 state_until: lsn(state_until, 0),
-                state_exact_since: point(first_sample).time,
+                state_times: &ExactTimes::since(point(first_sample).time),
             };
             let mut candidates = Candidates::default();
             (1..22).for_each(|number| candidates.push(point(number)));
@@ -171,7 +171,7 @@ mod tests {
                 history: &history,
                 wal_until: lsn(7, 0),
                 state_until: Lsn(0),
-                state_exact_since: point(6).time,
+                state_times: &ExactTimes::since(point(6).time),
             };
             Candidates::default().latest(&coverage, Some(point(5)))
         };

@@ -194,7 +194,7 @@ impl Monitor {
             history: &history,
             wal_until: wal.archived_until,
             state_until: if lacks_keys { Lsn(0) } else { state.complete_until },
-            state_exact_since: state.exact_since,
+            state_times: &state.exact_times,
         };
         status.gap = coverage.gap();
         let abandoned = *self.abandoned_timeline.borrow();

@@ -10,6 +10,7 @@ use conclave_status::details::{StateArchiveDetails, WalArchiveDetails};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
+use super::ExactTimes;
 use super::backlog::{ArchiverContext, Backlog};
 use super::position_source::PositionSource;
 use super::sampler;
@@ -30,8 +31,8 @@ pub(crate) struct StateStatus {
     pub(crate) complete_until: Lsn,
     /// Every change before this time is archived, with the contents of its files.
     pub(crate) complete_at: Option<jiff::Timestamp>,
-    /// The archive may not know the times of earlier changes, for example because their primary has crashed.
-    pub(crate) exact_since: jiff::Timestamp,
+    /// The archive lacks the times of some changes, for example because their primary has crashed.
+    pub(crate) exact_times: ExactTimes,
     /// An operator has deleted the archive before this position, so that WAL is no longer needed.
     pub(crate) discarded_until: Lsn,
 }

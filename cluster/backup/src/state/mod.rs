@@ -6,6 +6,7 @@
 mod archiver;
 mod backlog;
 mod chunks;
+mod exact_times;
 mod external;
 mod keys;
 mod position_source;
@@ -19,6 +20,7 @@ mod selection;
 mod writer;
 
 pub(crate) use archiver::{StateArchiver, StateStatus};
+pub(crate) use exact_times::ExactTimes;
 pub use external::{ArchiveEnd, FilesAtTime, archive_end, files_at};
 pub(crate) use keys::newest_keys;
 pub use keys::{ArchivedKeys, has_keys, read_keys, read_keys_until};

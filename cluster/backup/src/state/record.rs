@@ -12,6 +12,7 @@ use imbl::ordmap::DiffItem;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::selection::RestorePoint;
 use crate::repository::{gunzip, gzip};
 use crate::{BackupError, BackupRepository, TimelineRange};
 
@@ -26,6 +27,12 @@ pub(super) struct Position {
     pub(super) time: Timestamp,
 }
 
+/// Returns whether two reads of the state are so far apart that a change between them has no useful time. They are
+/// half a second apart, unless the node is busy, hangs or has no quorum.
+pub(super) fn is_interruption(after: Position, until: Position) -> bool {
+    until.time.duration_since(after.time) > jiff::SignedDuration::from_secs(2)
+}
+
 /// The difference between two samples of the state. `None` stands for a deletion.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Change {
@@ -38,6 +45,11 @@ pub(super) struct Change {
 }
 
 impl Change {
+    /// Returns whether the change spans an interruption, within which the restore point lies.
+    pub(super) fn is_uncertain_at(&self, point: RestorePoint) -> bool {
+        is_interruption(self.after, self.until) && point.includes(self.after) && !point.includes(self.until)
+    }
+
     pub(super) fn between(old: &ClusterState, new: &ClusterState, after: Position, until: Position) -> Self {
         let files = old
             .files()

@@ -291,6 +291,24 @@ mod tests {
     }
 
     #[test]
+    fn a_restore_is_uncertain_within_a_change_that_spans_an_interruption() {
+        let second = |second| Position {
+            lsn: Lsn(0),
+            time: jiff::Timestamp::from_second(second).unwrap(),
+        };
+        let empty = ClusterState::default();
+        let changed = with_entry(&empty, 0, Some("new"));
+        for (until, restored, expected) in [(110, 9, false), (110, 50, true), (110, 110, false), (11, 10, false)] {
+            let change = Change::between(&empty, &changed, second(10), second(until));
+            let point = RestorePoint {
+                lsn: Lsn(0),
+                time: Some(second(restored).time),
+            };
+            assert_eq!(change.is_uncertain_at(point), expected, "{until} {restored}");
+        }
+    }
+
+    #[test]
     fn a_restore_is_uncertain_only_before_a_full_record_with_unrecorded_changes() {
         let empty = ClusterState::default();
         let archived = with_entry(&empty, 0, Some("old"));

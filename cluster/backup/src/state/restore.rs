@@ -55,7 +55,12 @@ pub async fn state_at(
     let mut uncertain_until = None;
     for (name, point) in &selection.records {
         for change in repository.record(system_id, name).await? {
-            if name.is_full && snapshot.is_uncertain_before(&change, *point) {
+            let is_uncertain = if name.is_full {
+                snapshot.is_uncertain_before(&change, *point)
+            } else {
+                change.is_uncertain_at(*point)
+            };
+            if is_uncertain {
                 uncertain_until = Some(change.until.time);
             }
             snapshot.apply(change, name.is_full, *point);

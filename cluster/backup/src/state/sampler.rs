@@ -10,11 +10,11 @@ use conclave_cluster_state::{ClusterState, Interest};
 use conclave_consensus::{Consensus, ConsensusError};
 use conclave_filesync::FileSync;
 use imbl::ordmap::DiffItem;
-use jiff::Timestamp;
 use tokio::sync::watch;
 
+use super::ExactTimes;
 use super::position_source::PositionSource;
-use super::record::Position;
+use super::record::{Position, is_interruption};
 use crate::BackupError;
 
 /// Maximum sampling interval. It is the precision with which files match the database after a restore.
@@ -42,15 +42,15 @@ pub(super) struct Queue {
     pub(super) samples: Vec<Sample>,
     /// Every change before this position has been sampled.
     pub(super) complete_until: Option<Position>,
-    /// The end of the first sample, or of the last merged one. The times of earlier changes are not known.
-    pub(super) exact_since: Option<Timestamp>,
+    /// They begin at the end of the first sample, or of the last merged one.
+    pub(super) exact_times: ExactTimes,
 }
 
 impl Queue {
     /// Replaces the samples by one, so that files which have been deleted meanwhile are never uploaded.
     pub(super) fn merge_all(&mut self) {
         if let Some((first, last)) = self.samples.first().zip(self.samples.last()) {
-            self.exact_since = Some(last.until.time);
+            self.exact_times = ExactTimes::since(last.until.time);
             self.samples = vec![Sample {
                 after: first.after,
                 ..last.clone()
@@ -67,16 +67,18 @@ impl Queue {
                 })
             };
             self.samples = self.samples.chunks(2).filter_map(merge).collect();
-            self.exact_since = None;
+            self.exact_times = ExactTimes::default();
         }
-        self.exact_since.get_or_insert(sample.until.time);
+        self.exact_times.start_at(sample.until.time);
+        if is_interruption(sample.after, sample.until) {
+            self.exact_times.exclude(sample.after.time..sample.until.time);
+        }
         self.samples.push(sample);
     }
 
     /// Records a read of the state that began at `before`, with its sample if the state had changed.
     fn record_read(&mut self, before: Position, sample: Option<Sample>) {
-        // The clock may have been set back.
-        self.exact_since = self.exact_since.map(|time| time.min(before.time));
+        self.exact_times.follow_clock(before.time);
         self.complete_until = Some(before);
         if let Some(sample) = sample {
             self.push(sample);
@@ -175,6 +177,8 @@ pub(super) async fn run(
 
 #[cfg(test)]
 mod tests {
+    use jiff::Timestamp;
+
     use super::*;
 
     fn at(second: usize) -> Position {
@@ -198,17 +202,40 @@ mod tests {
         let mut queue = Queue::default();
         record_change(&mut queue, 10);
         record_change(&mut queue, 20);
-        assert_eq!(queue.exact_since, Some(at(11).time));
+        assert_eq!(queue.exact_times, ExactTimes::since(at(11).time));
 
         queue.merge_all();
-        assert_eq!(queue.exact_since, Some(at(21).time));
+        assert_eq!(queue.exact_times, ExactTimes::since(at(21).time));
 
         for number in 0..SAMPLES_MAX {
             record_change(&mut queue, 30 + number);
         }
-        assert_eq!(queue.exact_since, Some(at(30 + SAMPLES_MAX).time));
+        assert_eq!(queue.exact_times, ExactTimes::since(at(30 + SAMPLES_MAX).time));
 
         queue.record_read(at(5), None);
-        assert_eq!(queue.exact_since, Some(at(5).time), "the clock was set back");
+        assert_eq!(
+            queue.exact_times,
+            ExactTimes::since(at(5).time),
+            "the clock was set back"
+        );
+    }
+
+    /// Reads fail without a quorum, and take long on a node that hangs.
+    #[test]
+    fn no_time_between_two_distant_reads_is_exact_if_the_state_changed() {
+        let mut queue = Queue::default();
+        record_change(&mut queue, 10);
+        queue.record_read(at(50), None);
+        let late_sample = Sample {
+            after: at(50),
+            until: at(150),
+            state: Arc::default(),
+            _pin: Arc::default(),
+        };
+        queue.record_read(at(149), Some(late_sample));
+        record_change(&mut queue, 151);
+
+        let is_exact = [30, 51, 149, 150, 151].map(|second| queue.exact_times.contains(at(second).time));
+        assert_eq!(is_exact, [true, false, false, true, true]);
     }
 }

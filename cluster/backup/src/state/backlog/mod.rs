@@ -205,7 +205,8 @@ impl Backlog {
     }
 
     async fn write_samples(&self, open: &mut OpenWriter, mut complete_until: Position) -> Result<(), BackupError> {
-        let exact_since = self.queue.borrow().exact_since.unwrap_or(complete_until.time);
+        let mut exact_times = self.queue.borrow().exact_times.clone();
+        exact_times.start_at(complete_until.time);
         self.queue.send_if_modified(|queue| {
             open.samples = std::mem::take(&mut queue.samples);
             complete_until = queue.complete_until.unwrap_or(complete_until);
@@ -218,7 +219,7 @@ impl Backlog {
         }
         open.written_at = Some(Instant::now());
         self.context.status.send_modify(|status| {
-            status.exact_since = exact_since;
+            status.exact_times = exact_times;
             status.details.archived_until = complete_until.lsn;
             status.details.archived_at = Some(clock::now());
             status.details.error = None;
