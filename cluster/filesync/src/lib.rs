@@ -30,6 +30,7 @@ mod publish;
 mod reader;
 mod receive;
 mod reconciler;
+mod references;
 mod scrub_schedule;
 mod space;
 mod status;

@@ -1,11 +1,9 @@
 //! Background maintenance: fetches missing chunks, garbage-collects unreferenced chunks, and scrubs for corruption.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::ClusterState;
-use conclave_cluster_state::files::{ContentHash, Entry, FileEntry, FilePath, Layout};
+use conclave_cluster_state::files::FilePath;
 use conclave_consensus::SharedStateLog;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock, progress};
@@ -17,10 +15,10 @@ use crate::copies::CopyCheck;
 use crate::error::run_blocking;
 use crate::reader::ChunkSources;
 use crate::reconciler::ReconcilerCommand;
+use crate::references::References;
 use crate::scrub_schedule::ScrubSchedule;
-use crate::space::is_retained;
 use crate::status::{FilesDetails, ScrubReport};
-use crate::store::{ChunkStore, FileChunks, Swept};
+use crate::store::{ChunkStore, Swept};
 use crate::transfer::BackgroundFetcher;
 use crate::tree::{Disk, has_content};
 
@@ -57,57 +55,6 @@ pub(crate) struct Maintenance {
     /// A lock that allows only one scrub at a time.
     pub(crate) scrub_lock: Arc<Mutex<()>>,
     pub(crate) scrub_schedule: ScrubSchedule,
-}
-
-/// The chunks that the manifest references, and which of them are missing locally.
-#[derive(Default)]
-struct ReferencedChunks {
-    live: HashSet<ContentHash>,
-    missing: Vec<(ContentHash, u64)>,
-    /// The number of missing chunk lists. The chunks that they reference are unknown.
-    missing_lists: usize,
-}
-
-fn files(state: &ClusterState) -> impl Iterator<Item = &FileEntry> {
-    let manifest = state.files();
-    let live = manifest.live().values().map(|live| &live.entry);
-    let past = manifest
-        .all_previous_versions()
-        .filter(move |(path, past)| is_retained(state, path, past))
-        .map(|(_, past)| &past.entry);
-    live.chain(past).chain(manifest.staged()).filter_map(Entry::file)
-}
-
-/// Collects the chunks that any retained version references. This function blocks.
-fn referenced(store: &ChunkStore, state: &ClusterState) -> ReferencedChunks {
-    let mut referenced = ReferencedChunks::default();
-    let mut seen = HashSet::new();
-    let add_reference = |referenced: &mut ReferencedChunks, hash: ContentHash, bytes: u64| {
-        if referenced.live.insert(hash) && !store.has(hash) {
-            referenced.missing.push((hash, bytes));
-        }
-    };
-    for file in files(state) {
-        if !seen.insert(file.content) {
-            continue;
-        }
-        match file.layout {
-            Layout::Whole => add_reference(&mut referenced, file.content, file.size),
-            Layout::Listed => {
-                add_reference(&mut referenced, file.content, file.size / 4096);
-                match FileChunks::load(store, file.content) {
-                    Some(contents) => {
-                        referenced.missing_lists += contents.missing_lists.len();
-                        for chunk_ref in contents.lists.iter().chain(&contents.chunks) {
-                            add_reference(&mut referenced, chunk_ref.hash, chunk_ref.bytes.into());
-                        }
-                    }
-                    None => referenced.missing_lists += 1,
-                }
-            }
-        }
-    }
-    referenced
 }
 
 struct MaintenanceJob {
@@ -181,29 +128,32 @@ impl Maintenance {
     }
 
     /// Fetches missing chunks, and repeats this while newly fetched lists reference more. Garbage-collects the store
-    /// once all references are known. Returns the number of missing chunks and the result of the garbage collection.
+    /// once all references are known, except those of previous versions that no peer sends. Returns the number of
+    /// missing chunks and the result of the garbage collection.
     ///
     /// Missing contents and a lack of disk space have their own causes in the status, so they are not errors here.
     async fn fetch_missing_and_sweep(&self) -> Result<(usize, Swept), FileSyncError> {
         self.restore_ages().await?;
         let mut missing_count = 0;
         let mut arrived = self.fetcher.arrived();
+        let mut has_timed_out = false;
         loop {
             arrived.mark_unchanged();
             let store = self.store.clone();
             let state = self.consensus.state().borrow().clone();
             let keeps_lost_entries = self.consensus.keeps_lost_entries();
             let (referenced, swept) = run_blocking(move || {
-                let referenced = referenced(&store, &state);
+                let referenced = References::collect(&store, &state);
+                let awaited_previous_lists = if has_timed_out { 0 } else { referenced.of_previous.lists };
+                let missing_lists = referenced.of_current.lists + awaited_previous_lists;
                 // Garbage collection is unsafe while a list is missing, because its references are unknown.
                 let swept = if keeps_lost_entries {
                     // This node may have the only copy of the chunks that the lost entries reference.
                     Swept::default()
-                } else if referenced.missing_lists == 0 {
-                    store.sweep(&referenced.live, GC_GRACE_PERIOD)
+                } else if missing_lists == 0 {
+                    store.sweep(&referenced.chunks, GC_GRACE_PERIOD)
                 } else {
-                    let count = referenced.missing_lists;
-                    let reason = format!("failed to collect garbage, because {count} chunk lists are missing");
+                    let reason = format!("failed to collect garbage, because {missing_lists} chunk lists are missing");
                     Swept {
                         error: Some(FileSyncError::Remote(reason)),
                         ..Swept::default()
@@ -219,26 +169,25 @@ impl Maintenance {
                     "removed unreferenced chunks"
                 );
             }
-            if referenced.missing.is_empty() {
+            if has_timed_out || referenced.missing().next().is_none() {
                 return Ok((missing_count, swept));
             }
-            missing_count = referenced.missing.len().max(missing_count);
-            let missing_lists = referenced.missing_lists;
-            let bytes = referenced.missing.iter().map(|(_, bytes)| *bytes).sum();
+            missing_count = referenced.missing().count().max(missing_count);
+            let missing_lists = referenced.of_current.lists + referenced.of_previous.lists;
+            let bytes = referenced.missing().map(|(_, bytes)| *bytes).sum();
             let store = self.store.clone();
             if let Err(error) = run_blocking(move || store.check_store_space(bytes)).await {
                 // The remaining disk space is left for updating the tree, which has priority.
                 tracing::warn!(%error, chunks = missing_count, "failed to fetch missing chunks");
                 return Ok((missing_count, swept));
             }
-            self.fetcher.enqueue(referenced.missing).await;
+            self.fetcher.enqueue(referenced.of_current.chunks).await;
+            self.fetcher.enqueue_optional(referenced.of_previous.chunks).await;
             if missing_lists == 0 {
                 return Ok((missing_count, swept));
             }
             let more = tokio::time::timeout(REPAIR_TIMEOUT, arrived.changed()).await;
-            if !matches!(more, Ok(Ok(()))) {
-                return Ok((missing_count, swept));
-            }
+            has_timed_out = !matches!(more, Ok(Ok(())));
         }
     }
 

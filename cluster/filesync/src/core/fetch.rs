@@ -42,6 +42,8 @@ pub(crate) struct ChunkRequest {
 pub(crate) enum FetchEvent {
     /// These chunks are needed. The sizes may be estimates.
     Needed(Vec<(ContentHash, u64)>),
+    /// Only previous versions have these chunks. They are fetched too, but leave the backlog if no peer has them.
+    Optional(Vec<(ContentHash, u64)>),
     /// These peers are available.
     Peers(BTreeSet<NodeId>),
     /// A verified chunk has arrived from any source.
@@ -56,8 +58,17 @@ pub(crate) enum FetchEvent {
     Tick,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Need {
+    Required,
+    Optional,
+    /// An optional chunk that no peer had. The requests continue, because a node may return with it.
+    Unavailable,
+}
+
 #[derive(Debug)]
 struct NeededChunk {
+    need: Need,
     bytes: u64,
     sequence: u64,
     /// Peers that did not have the chunk in this round.
@@ -73,12 +84,47 @@ struct Peer {
     backoff_until: Duration,
 }
 
+/// The number and the total size of the chunks that a node still expects.
+#[derive(Default)]
+struct Backlog {
+    chunks: usize,
+    bytes: u64,
+}
+
+impl Backlog {
+    fn add(&mut self, chunk: &NeededChunk) {
+        if chunk.need != Need::Unavailable {
+            self.chunks += 1;
+            self.bytes = self.bytes.saturating_add(chunk.bytes);
+        }
+    }
+
+    fn remove(&mut self, chunk: &NeededChunk) {
+        if chunk.need != Need::Unavailable {
+            self.chunks -= 1;
+            self.bytes = self.bytes.saturating_sub(chunk.bytes);
+        }
+    }
+
+    fn change_need(&mut self, chunk: &mut NeededChunk, need: Need) {
+        self.remove(chunk);
+        chunk.need = need;
+        self.add(chunk);
+    }
+
+    fn record_unavailable(&mut self, chunk: &mut NeededChunk) {
+        if chunk.need == Need::Optional {
+            self.change_need(chunk, Need::Unavailable);
+        }
+    }
+}
+
 /// The state machine that schedules chunk fetches.
 #[derive(Default)]
 pub(crate) struct FetchScheduler {
     needed: HashMap<ContentHash, NeededChunk>,
-    /// The total size of the needed chunks. It is cached because it is read after every chunk that arrives.
-    needed_bytes: u64,
+    /// It is cached because it is read after every chunk that arrives.
+    backlog: Backlog,
     queue: BTreeMap<u64, ContentHash>,
     /// Chunks that no peer currently has.
     exhausted: BTreeSet<ContentHash>,
@@ -93,7 +139,11 @@ pub(crate) struct FetchScheduler {
 impl FetchScheduler {
     /// Returns the number of needed chunks and their total size, as far as it is known.
     pub(crate) fn backlog(&self) -> (usize, u64) {
-        (self.needed.len(), self.needed_bytes)
+        (self.backlog.chunks, self.backlog.bytes)
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.needed.is_empty()
     }
 
     pub(crate) fn needed(&self) -> impl Iterator<Item = ContentHash> {
@@ -104,7 +154,7 @@ impl FetchScheduler {
     pub(crate) fn wake_at(&self) -> Option<Duration> {
         let backoff_end = self.peers.values().map(|peer| peer.backoff_until).max();
         match (self.retry_at, backoff_end) {
-            _ if self.needed.is_empty() => None,
+            _ if self.is_idle() => None,
             (Some(retry), Some(backoff_end)) => Some(retry.max(backoff_end)),
             (retry, backoff_end) => retry.or(backoff_end),
         }
@@ -113,13 +163,14 @@ impl FetchScheduler {
     /// Processes an input at time `now` and returns the requests to send.
     pub(crate) fn step(&mut self, now: Duration, input: FetchEvent) -> Vec<ChunkRequest> {
         match input {
-            FetchEvent::Needed(hashes) => self.chunk(hashes),
+            FetchEvent::Needed(hashes) => self.add_chunks(hashes, Need::Required),
+            FetchEvent::Optional(hashes) => self.add_chunks(hashes, Need::Optional),
             // The most frequent inputs do not free a peer, so they skip the expensive scan of the queue.
             FetchEvent::Peers(peers) if self.peers.keys().eq(&peers) => return Vec::new(),
             FetchEvent::Peers(peers) => self.set_peers(peers),
             FetchEvent::Received(hash) => {
                 if let Some(chunk) = self.needed.remove(&hash) {
-                    self.needed_bytes = self.needed_bytes.saturating_sub(chunk.bytes);
+                    self.backlog.remove(&chunk);
                     self.queue.remove(&chunk.sequence);
                     self.exhausted.remove(&hash);
                 }
@@ -132,6 +183,11 @@ impl FetchScheduler {
             }
             FetchEvent::Completed(id) => self.finish_request(id, None),
             FetchEvent::Failed(id) => self.finish_request(id, Some(now + RETRY_DELAY)),
+            FetchEvent::Tick if self.peers.is_empty() => {
+                for chunk in self.needed.values_mut() {
+                    self.backlog.record_unavailable(chunk);
+                }
+            }
             FetchEvent::Tick => {}
         }
         if self.retry_at.is_some_and(|at| at <= now) {
@@ -148,21 +204,24 @@ impl FetchScheduler {
         self.assign(now)
     }
 
-    fn chunk(&mut self, hashes: Vec<(ContentHash, u64)>) {
+    fn add_chunks(&mut self, hashes: Vec<(ContentHash, u64)>, need: Need) {
         for (hash, bytes) in hashes {
-            if self.needed.contains_key(&hash) {
+            // A file can become a previous version, and return from one.
+            if let Some(chunk) = self.needed.get_mut(&hash) {
+                self.backlog.change_need(chunk, need);
                 continue;
             }
             self.next_sequence += 1;
-            self.needed_bytes = self.needed_bytes.saturating_add(bytes);
-            let need = NeededChunk {
+            let chunk = NeededChunk {
+                need,
                 bytes,
                 sequence: self.next_sequence,
                 missing_on: BTreeSet::new(),
                 corrupt_on: BTreeSet::new(),
                 requested: false,
             };
-            self.needed.insert(hash, need);
+            self.backlog.add(&chunk);
+            self.needed.insert(hash, chunk);
             self.queue.insert(self.next_sequence, hash);
         }
     }
@@ -218,9 +277,12 @@ impl FetchScheduler {
         let mut unassigned = Vec::new();
         let mut dequeued = Vec::new();
         for (sequence, hash) in self.queue.iter().take(MAX_CHUNKS_PER_ROUND) {
-            let Some(chunk) = self.needed.get(hash) else { continue };
+            let Some(chunk) = self.needed.get_mut(hash) else {
+                continue;
+            };
             let is_eligible = |id: &NodeId| !chunk.missing_on.contains(id) && !chunk.corrupt_on.contains(id);
             if !self.peers.keys().any(is_eligible) {
+                self.backlog.record_unavailable(chunk);
                 self.exhausted.insert(*hash);
                 dequeued.push(*sequence);
                 continue;
@@ -278,5 +340,30 @@ impl FetchScheduler {
             });
         }
         requests
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_optional_chunk_leaves_the_backlog_when_no_peer_has_it() {
+        let [required, optional] = [b"current", b"earlier"].map(|content| crate::chunk_hash(content));
+        let mut scheduler = FetchScheduler::default();
+        scheduler.step(Duration::ZERO, FetchEvent::Peers([NodeId(2)].into()));
+        let mut requests = scheduler.step(Duration::ZERO, FetchEvent::Needed(vec![(required, 1)]));
+        requests.extend(scheduler.step(Duration::ZERO, FetchEvent::Optional(vec![(optional, 10)])));
+        assert_eq!(scheduler.backlog(), (2, 11));
+
+        for request in requests {
+            scheduler.step(Duration::ZERO, FetchEvent::Completed(request.id));
+        }
+        assert_eq!(scheduler.backlog(), (1, 1));
+        let retries = scheduler.step(RETRY_DELAY, FetchEvent::Tick);
+        assert_eq!(retries[0].hashes, [required, optional]);
+
+        scheduler.step(RETRY_DELAY, FetchEvent::Needed(vec![(optional, 10)]));
+        assert_eq!(scheduler.backlog(), (2, 11));
     }
 }

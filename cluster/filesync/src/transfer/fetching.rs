@@ -71,6 +71,11 @@ impl BackgroundFetcher {
         let _stopping = self.inputs.send(FetchEvent::Needed(hashes)).await;
     }
 
+    /// Queues the chunks of previous versions. Those that no peer has do not count in the backlog.
+    pub(crate) async fn enqueue_optional(&self, hashes: Vec<(ContentHash, u64)>) {
+        let _stopping = self.inputs.send(FetchEvent::Optional(hashes)).await;
+    }
+
     /// Stops fetching chunks that have been repaired or that no current file needs.
     pub(crate) async fn cancel(&self, hashes: Vec<ContentHash>) {
         for hash in hashes {
@@ -105,7 +110,7 @@ async fn run(
     let mut compared_at = started;
     loop {
         let wake = scheduler.wake_at().map(|at| started + at);
-        let idle = scheduler.backlog().0 == 0;
+        let idle = scheduler.is_idle();
         let pause = async {
             match wake {
                 _ if idle => std::future::pending().await,

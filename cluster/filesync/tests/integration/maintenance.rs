@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use conclave_cluster_state::NodeId;
 use conclave_consensus::{BootstrapOptions, InMemoryStateLog, bootstrap_cluster, identity_dir};
-use conclave_filesync::{FileSync, FileSyncOptions};
+use conclave_filesync::{Expected, FileSync, FileSyncOptions};
 use conclave_net::{NodeIdentity, bind};
 use conclave_runtime::Tasks;
 use conclave_runtime::progress::TaskProgress;
 
-use crate::support::{DEADLINE, ports};
+use crate::support::{DEADLINE, ports, random_bytes};
 
 async fn start_node(data_dir: &Path, tasks: &Tasks) -> FileSync {
     conclave_net::install_crypto_provider();
@@ -73,5 +73,42 @@ async fn failed_scrub_is_retried_and_reported_until_it_succeeds() {
     fs::rename(&repaired, &last_scrub).unwrap();
     advance_until(&tasks, |progress| progress.failures == 0 && progress.overdue.is_none()).await;
     assert_ne!(fs::read_to_string(&last_scrub).unwrap(), LONG_AGO);
+    tasks.stop(DEADLINE).await;
+}
+
+/// A node keeps such versions after a restore or a recovery has given up the nodes that had them.
+#[tokio::test]
+async fn previous_versions_that_no_node_has_leave_no_pending_work() {
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = dir.path().join("node1");
+    let tasks = Tasks::new("node");
+    let files = start_node(&data_dir, &tasks).await;
+    let put = |content: Vec<u8>| {
+        let source = std::io::Cursor::new(content);
+        files.put_file("tenant-resources/t/file", source, 0o644, None, Expected::Anything)
+    };
+    put(random_bytes(3 << 20, 1)).await.unwrap();
+    put(b"a small version".to_vec()).await.unwrap();
+    let mut previous_chunks = Vec::new();
+    for shard in fs::read_dir(data_dir.join("files/chunks")).unwrap() {
+        let chunks = fs::read_dir(shard.unwrap().path()).unwrap();
+        previous_chunks.extend(chunks.map(|chunk| chunk.unwrap().path()));
+    }
+    put(b"the current version".to_vec()).await.unwrap();
+    for path in previous_chunks {
+        fs::write(path, "damaged").unwrap();
+    }
+
+    let report = files.scrub().await.unwrap();
+    assert!(report.damaged_chunks >= 2 && report.healed, "{report:?}");
+    assert_eq!(files.status().missing_chunks, 0);
+
+    // The hourly rounds collect garbage, although a chunk list stays missing.
+    let later = tokio::time::Instant::now() + Duration::from_secs(10 * 3600);
+    let is_working = |progress: &TaskProgress| progress.failures == 0 && progress.overdue.is_none();
+    advance_until(&tasks, |progress| {
+        tokio::time::Instant::now() > later && is_working(progress)
+    })
+    .await;
     tasks.stop(DEADLINE).await;
 }
