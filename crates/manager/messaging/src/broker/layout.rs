@@ -127,6 +127,8 @@ impl Layout {
                 .map_err(MessagingError::file("protect", dir))?;
             account.chown(dir)?;
         }
+        self.remove_core_dumps()
+            .map_err(MessagingError::file("clean", &self.base))?;
         // Erlang does not start unless only the owner can read the cookie.
         let cookie = identity
             .cluster_key
@@ -134,6 +136,17 @@ impl Layout {
         write_if_changed(&self.base.join(".erlang.cookie"), &cookie, 0o400, account)?;
         write_if_changed(&self.enabled_plugins(), "[].\n", 0o600, account)?;
         self.write_certificate(identity, account)
+    }
+
+    /// RabbitMQ's database writes a dump at each start that its files make fail. The server's log has the error too.
+    fn remove_core_dumps(&self) -> std::io::Result<()> {
+        for entry in self.base.read_dir()? {
+            let entry = entry?;
+            if entry.file_name().as_encoded_bytes().starts_with(b"MnesiaCore.") && entry.file_type()?.is_file() {
+                std::fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
     }
 
     /// Writes the node's certificate and key if they have changed. A running server reloads them for new connections
@@ -216,6 +229,19 @@ mod tests {
                 (is_kept, Some(home.into()))
             );
         }
+    }
+
+    #[test]
+    fn only_core_dumps_are_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let layout = Layout::new(root.path());
+        let dump = layout.base.join("MnesiaCore.rabbit@localhost_1799_139000_1");
+        std::fs::create_dir_all(layout.data_dir()).unwrap();
+        std::fs::write(&dump, "dump").unwrap();
+        std::fs::write(layout.output(), "output").unwrap();
+        layout.remove_core_dumps().unwrap();
+        assert!(!dump.exists());
+        assert!(layout.output().exists() && layout.data_dir().exists());
     }
 
     #[test]
