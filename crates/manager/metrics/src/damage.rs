@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 const SEGMENT_MAGIC: &[u8] = b"SSEG";
 const HASH_INDEX_MAGIC: &[u8] = b"SIDX";
+const ZEROED_SECTOR: [u8; 512] = [0; 512];
 
 /// Removes each database's index if one of its files lacks its header. The server rebuilds it from its points.
 ///
@@ -54,6 +55,26 @@ pub(crate) fn start_new_wal_segments(server_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns whether a part of a write-ahead log is zeroed. The server discards the rest of such a segment during its
+/// start, and reports that only at a log level that includes the tenants' queries.
+pub(crate) fn has_zeroed_wal(server_dir: &Path) -> io::Result<bool> {
+    for shard in shards(&server_dir.join("wal"))? {
+        for file in entries(&shard)? {
+            let is_segment = wal_segment_number(&file).is_some() && file.symlink_metadata()?.is_file();
+            if is_segment && is_zeroed_segment(&std::fs::read(&file)?) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// An entry begins with its type, which is never 0. Its content is compressed, so it has no long run of zeros.
+fn is_zeroed_segment(segment: &[u8]) -> bool {
+    let mut sectors = segment.chunks(ZEROED_SECTOR.len());
+    segment.first() == Some(&0) || sectors.any(|sector| sector == ZEROED_SECTOR)
+}
+
 fn wal_segment_number(file: &Path) -> Option<u64> {
     let name = file.file_name()?.to_str()?;
     let digits = name.strip_prefix('_')?.strip_suffix(".wal")?;
@@ -91,5 +112,24 @@ fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
         Ok(metadata) if metadata.is_dir() => dir.read_dir()?.map(|entry| Ok(entry?.path())).collect(),
         Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Err(error),
         _ => Ok(Vec::new()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_zeroed_segment;
+
+    #[test]
+    fn zeroed_sectors_are_damage_but_an_empty_segment_or_a_few_zeros_are_not() {
+        let intact = [1, 0, 0, 0, 3, 9, 9, 0].repeat(256);
+        assert!(!is_zeroed_segment(&[]));
+        assert!(!is_zeroed_segment(&intact));
+        assert!(!is_zeroed_segment(&[&intact[..], &[0]].concat()));
+        assert!(is_zeroed_segment(&[0; 40]));
+        for start in [0, 512, 1536] {
+            let mut damaged = intact.clone();
+            damaged[start..start + 512].fill(0);
+            assert!(is_zeroed_segment(&damaged), "{start}");
+        }
     }
 }

@@ -55,7 +55,7 @@ impl CopyProgress {
 }
 
 impl Metrics {
-    fn history_progress_file(&self) -> PathBuf {
+    pub(crate) fn history_progress_file(&self) -> PathBuf {
         self.options.dir.with_extension("history.json")
     }
 

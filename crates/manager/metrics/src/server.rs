@@ -190,7 +190,7 @@ impl Metrics {
                 .args([format!("--reuid={user}"), format!("--regid={group}")])
                 .arg("--clear-groups");
         }
-        let config_path = std::path::absolute(dir.with_extension("conf"))?;
+        let config_path = std::path::absolute(self.config_file())?;
         std::fs::write(&config_path, config(root))?;
         account.chown(&config_path).map_err(std::io::Error::other)?;
         command
@@ -223,6 +223,8 @@ impl Metrics {
         let _starting = self.starts.starting();
         let not_started = |error| format!("InfluxDB cannot be started in {}: {error}", self.options.dir.display());
         self.prepare_start().await.map_err(not_started)?;
+        let metrics = Arc::clone(self);
+        let has_zeroed_wal = run_blocking(move || metrics.check_wal()).await.map_err(not_started)?;
         let mut server = Server::new(self.spawn(".").await.map_err(not_started)?).map_err(not_started)?;
         if let Err(reason) = self.wait_until_initialized(&mut server).await {
             let exit_status = server.child.try_wait().map_err(not_started)?;
@@ -230,7 +232,9 @@ impl Metrics {
             return Err(reason);
         }
         let metrics = Arc::clone(self);
-        run_blocking(move || metrics.keep_files()).await.map_err(not_started)?;
+        run_blocking(move || metrics.keep_files(has_zeroed_wal))
+            .await
+            .map_err(not_started)?;
         self.starts.record_ready();
         self.influx.state.send_replace(ServerState::Running);
         Ok(server)

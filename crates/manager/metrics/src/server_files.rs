@@ -2,6 +2,7 @@
 
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
 
 use conclave_runtime::account::Account;
 use conclave_runtime::process::Preparation;
@@ -28,21 +29,54 @@ impl Metrics {
                 self.files.set_aside()?;
             }
         }
+        let is_set_aside = matches!(preparation, Preparation::SetAside(_));
+        if !is_set_aside && self.has_lost_all_files()? {
+            self.give_up("all stored metrics", "its files have disappeared")?;
+        }
         self.note_missing_history()?;
         damage::remove_damaged_indexes(dir)?;
         damage::start_new_wal_segments(dir)?;
         Ok(matches!(preparation, Preparation::Trial(_)))
     }
 
+    /// The configuration and the progress of the copy are beside the server's directory. Only a server that has run and
+    /// had the whole history has the first without the second.
+    fn has_lost_all_files(&self) -> io::Result<bool> {
+        let had_history = self.config_file().try_exists()? && !self.history_progress_file().try_exists()?;
+        Ok(had_history && !self.options.dir.join("meta").try_exists()?)
+    }
+
+    pub(crate) fn config_file(&self) -> PathBuf {
+        self.options.dir.with_extension("conf")
+    }
+
+    /// Records a loss in the history and the status, and makes the node copy the metrics again.
+    fn give_up(&self, lost: &str, evidence: &str) -> io::Result<()> {
+        (self.options.record_loss)(lost, evidence)?;
+        self.starts.record_data_loss();
+        self.require_history_copy()
+    }
+
+    /// Returns whether the next start will discard a part of the write-ahead log. That start also removes the evidence,
+    /// so the copy becomes due now.
+    pub(crate) fn check_wal(&self) -> io::Result<bool> {
+        let is_zeroed = damage::has_zeroed_wal(&self.options.dir)?;
+        if is_zeroed {
+            self.require_history_copy()?;
+        }
+        Ok(is_zeroed)
+    }
+
     /// Reports the points that a server has started without, and makes the files of its start durable.
-    pub(crate) fn keep_files(&self) -> io::Result<()> {
+    pub(crate) fn keep_files(&self, had_zeroed_wal: bool) -> io::Result<()> {
         self.files.record_working();
+        if had_zeroed_wal {
+            self.give_up("some stored metrics", "a part of its write-ahead log was zeroed")?;
+        }
         let rejected = damage::rejected_point_files(&self.options.dir)?;
         if !rejected.is_empty() {
             let evidence = format!("{} of its files of points cannot be read", rejected.len());
-            (self.options.record_loss)("some stored metrics", &evidence)?;
-            self.starts.record_data_loss();
-            self.require_history_copy()?;
+            self.give_up("some stored metrics", &evidence)?;
         }
         // The new name shows that the loss is recorded. The server deletes the file when its shard expires.
         for file in rejected {

@@ -188,12 +188,7 @@ async fn metrics_that_follow_a_damaged_write_ahead_log_survive_the_next_restart(
     wait_for_server().await;
     write_points(&test, 1, "earlier value=7");
     test.stop(1).await;
-    let list = |dir: std::path::PathBuf| dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
-    let databases = list(test.cluster.node(1).data_dir.join("influxdb/wal"));
-    let shards = databases.flat_map(|database| list(database.join("autogen")));
-    let segments: Vec<_> = shards.flat_map(list).collect();
-    assert!(!segments.is_empty());
-    for segment in segments {
+    for segment in wal_segments(&test.cluster.node(1).data_dir.join("influxdb")) {
         let file = std::fs::File::options().write(true).open(segment).unwrap();
         file.set_len(file.metadata().unwrap().len() + 4096).unwrap();
     }
@@ -225,13 +220,33 @@ async fn a_node_gives_up_damaged_metrics_and_copies_them_again() {
             .filter(Value::is_array)
     };
     wait_for("the first copy", TIMEOUT, read).await;
+    let server_of = |status: &Value| status["nodes"][1]["report"]["parts"]["servers"]["details"]["influxdb"].clone();
+    let reports_no_loss = |status: &Value| server_of(status).is_object() && server_of(status)["data_lost_at"].is_null();
+    test.wait_for_status(2, "a new node", reports_no_loss).await;
 
     let dir = test.cluster.node(2).data_dir.join("influxdb");
     let catalog = dir.join("meta/meta.db");
     let first_entry = |dir: &Path| dir.read_dir().unwrap().next().unwrap().unwrap().path();
-    for damage in ["empty catalog", "zeroed catalog", "missing catalog", "zeroed points"] {
+    let progress_file = dir.with_extension("history.json");
+    for damage in [
+        "zeroed log",
+        "missing files",
+        "empty catalog",
+        "zeroed catalog",
+        "missing catalog",
+        "zeroed points",
+    ] {
+        let has_copied = || async { (!progress_file.exists()).then_some(()) };
+        wait_for("the end of the copy", TIMEOUT, has_copied).await;
         test.stop(2).await;
         match damage {
+            "zeroed log" => {
+                for segment in wal_segments(&dir) {
+                    let length = segment.metadata().unwrap().len();
+                    std::fs::write(segment, vec![0; length as usize]).unwrap();
+                }
+            }
+            "missing files" => std::fs::remove_dir_all(&dir).unwrap(),
             "empty catalog" => std::fs::write(&catalog, "").unwrap(),
             "zeroed catalog" => std::fs::write(&catalog, [0; 512]).unwrap(),
             "missing catalog" => std::fs::remove_file(&catalog).unwrap(),
@@ -248,13 +263,22 @@ async fn a_node_gives_up_damaged_metrics_and_copies_them_again() {
         let series = wait_for(damage, TIMEOUT, read).await;
         assert_eq!(series[0]["values"][0][1].as_f64(), Some(7.0), "{damage}: {series}");
         let reports_loss = |status: &Value| {
-            let server = &status["nodes"][1]["report"]["parts"]["servers"]["details"]["influxdb"];
+            let server = server_of(status);
             let time = server["data_lost_at"].as_str();
             time.is_some_and(|time| time.parse::<jiff::Timestamp>().unwrap() > started)
         };
         test.wait_for_status(2, damage, reports_loss).await;
     }
     assert!(dir.join("damaged/data").exists());
+}
+
+fn wal_segments(server_dir: &Path) -> Vec<std::path::PathBuf> {
+    let list = |dir: std::path::PathBuf| dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let databases = list(server_dir.join("wal"));
+    let shards = databases.flat_map(|database| list(database.join("autogen")));
+    let segments: Vec<_> = shards.flat_map(list).collect();
+    assert!(!segments.is_empty());
+    segments
 }
 
 fn check_history_needs_a_member(test: &TestCluster) {
