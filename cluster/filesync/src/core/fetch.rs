@@ -208,7 +208,9 @@ impl FetchScheduler {
         for (hash, bytes) in hashes {
             // A file can become a previous version, and return from one.
             if let Some(chunk) = self.needed.get_mut(&hash) {
-                self.backlog.change_need(chunk, need);
+                if chunk.need == Need::Required || need == Need::Required {
+                    self.backlog.change_need(chunk, need);
+                }
                 continue;
             }
             self.next_sequence += 1;
@@ -359,6 +361,8 @@ mod tests {
         for request in requests {
             scheduler.step(Duration::ZERO, FetchEvent::Completed(request.id));
         }
+        assert_eq!(scheduler.backlog(), (1, 1));
+        scheduler.step(Duration::ZERO, FetchEvent::Optional(vec![(optional, 10)]));
         assert_eq!(scheduler.backlog(), (1, 1));
         let retries = scheduler.step(RETRY_DELAY, FetchEvent::Tick);
         assert_eq!(retries[0].hashes, [required, optional]);
