@@ -71,20 +71,7 @@ async fn a_drill_fails_if_its_fault_has_no_effect_or_writes_fail_or_vanish() {
     let switchover = "switchover:primary --max-pause 60";
     assert_misses(&run(&test, switchover).await, &["faults_without_effect"]);
     break_probe_writes(&test, "RAISE 'broken'").await;
-    // The step is short, so its only failed write can coincide with the switchover, which rightly explains it.
-    let run_without_coincidence = || async {
-        let report = run(&test, switchover).await;
-        let mut failures = report.steps.iter().filter_map(|step| step.failures.as_ref());
-        let is_explained = failures.any(|failed| failed.during_failover > 0 && failed.unexpected == 0);
-        (!is_explained).then_some(report)
-    };
-    let report = wait_for(
-        "a failed write outside the switchover",
-        TIMEOUT,
-        run_without_coincidence,
-    )
-    .await;
-    assert_misses(&report, &["unexpected_failures"]);
+    assert_misses(&run(&test, switchover).await, &["unexpected_failures"]);
     break_probe_writes(&test, "RETURN NULL").await;
     assert_misses(&run(&test, switchover).await, &["lost_writes"]);
 }
