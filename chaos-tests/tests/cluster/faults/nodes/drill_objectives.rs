@@ -55,11 +55,12 @@ fn assert_misses(report: &DrillReport, expected: &[&str]) {
     );
 }
 
-/// Makes the database run `statement` in place of every tenth probe write.
+/// Makes the database run `statement` in place of every tenth probe write, and of an early one. The tenth can coincide
+/// with the switchover, which would explain its failure.
 async fn break_probe_writes(test: &TestCluster, statement: &str) {
     let sql = format!(
         "CREATE OR REPLACE FUNCTION broken() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-            IF NEW.number % 10 = 9 THEN {statement}; END IF; RETURN NEW; END $$;
+            IF NEW.number % 10 = 9 OR NEW.number = 2 THEN {statement}; END IF; RETURN NEW; END $$;
         CREATE OR REPLACE TRIGGER broken BEFORE INSERT ON drill_probes FOR EACH ROW EXECUTE FUNCTION broken()"
     );
     test.database(1).run(&sql).await.unwrap();
