@@ -125,7 +125,7 @@ suite_backups() {
 suite_killed() { long_tests '^faults::executions::killed_managers::twenty'; }
 
 suite_damaged_servers() {
-    long_tests 'a_broker_returns_whichever_file|a_node_gives_up_damaged_metrics'
+    long_tests 'a_broker_returns_whichever_file|a_node_gives_up_damaged_metrics|a_node_reports_damaged_and_deleted'
 }
 
 # The rows run side by side, because they mostly wait for timeouts.

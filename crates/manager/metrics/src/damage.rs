@@ -55,27 +55,36 @@ pub(crate) fn start_new_wal_segments(server_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether a part of a write-ahead log is zeroed. The server discards the rest of such a segment during its
-/// start, and reports that only at a log level that includes the tenants' queries.
-pub(crate) fn has_zeroed_wal(server_dir: &Path) -> io::Result<bool> {
+/// Returns the segments of the write-ahead logs that have a zeroed part, with the length that precedes it. The server
+/// would discard the rest, and report that only at a log level that includes the tenants' queries.
+pub(crate) fn zeroed_wal_segments(server_dir: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
+    let mut zeroed = Vec::new();
     for shard in shards(&server_dir.join("wal"))? {
         for file in entries(&shard)? {
             let is_segment = wal_segment_number(&file).is_some() && file.symlink_metadata()?.is_file();
-            if is_segment && is_zeroed_segment(&std::fs::read(&file)?) {
-                return Ok(true);
+            if is_segment && let Some(offset) = first_zeroed_offset(&std::fs::read(&file)?) {
+                zeroed.push((file, offset as u64));
             }
         }
     }
-    Ok(false)
+    Ok(zeroed)
 }
 
 /// An entry begins with its type, which is never 0. Its content is compressed, so it has no long run of zeros.
-fn is_zeroed_segment(segment: &[u8]) -> bool {
+fn first_zeroed_offset(segment: &[u8]) -> Option<usize> {
+    if segment.first() == Some(&0) {
+        return Some(0);
+    }
     let mut sectors = segment.chunks(ZEROED_SECTOR.len());
-    segment.first() == Some(&0) || sectors.any(|sector| sector == ZEROED_SECTOR)
+    let sector = sectors.position(|sector| sector == ZEROED_SECTOR)?;
+    Some(sector * ZEROED_SECTOR.len())
 }
 
-fn wal_segment_number(file: &Path) -> Option<u64> {
+pub(crate) fn is_point_file(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "tsm")
+}
+
+pub(crate) fn wal_segment_number(file: &Path) -> Option<u64> {
     let name = file.file_name()?.to_str()?;
     let digits = name.strip_prefix('_')?.strip_suffix(".wal")?;
     digits.parse::<u32>().ok().map(u64::from)
@@ -107,7 +116,7 @@ fn shards(root: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Lists a directory. A missing one, a file and a symbolic link have no entries.
-fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     match dir.symlink_metadata() {
         Ok(metadata) if metadata.is_dir() => dir.read_dir()?.map(|entry| Ok(entry?.path())).collect(),
         Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Err(error),
@@ -117,19 +126,19 @@ fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 #[cfg(test)]
 mod tests {
-    use super::is_zeroed_segment;
+    use super::first_zeroed_offset;
 
     #[test]
     fn zeroed_sectors_are_damage_but_an_empty_segment_or_a_few_zeros_are_not() {
         let intact = [1, 0, 0, 0, 3, 9, 9, 0].repeat(256);
-        assert!(!is_zeroed_segment(&[]));
-        assert!(!is_zeroed_segment(&intact));
-        assert!(!is_zeroed_segment(&[&intact[..], &[0]].concat()));
-        assert!(is_zeroed_segment(&[0; 40]));
+        assert_eq!(first_zeroed_offset(&[]), None);
+        assert_eq!(first_zeroed_offset(&intact), None);
+        assert_eq!(first_zeroed_offset(&[&intact[..], &[0]].concat()), None);
+        assert_eq!(first_zeroed_offset(&[0; 40]), Some(0));
         for start in [0, 512, 1536] {
             let mut damaged = intact.clone();
             damaged[start..start + 512].fill(0);
-            assert!(is_zeroed_segment(&damaged), "{start}");
+            assert_eq!(first_zeroed_offset(&damaged), Some(start));
         }
     }
 }

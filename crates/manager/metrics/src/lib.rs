@@ -8,6 +8,7 @@
 
 mod auto_heal;
 mod damage;
+mod file_listing;
 mod firing;
 mod handle;
 mod heal_cache;
@@ -20,6 +21,7 @@ mod influx;
 mod ingest;
 mod line_protocol;
 mod panel;
+mod point_file;
 mod retention;
 mod rollup;
 mod rollup_cache;

@@ -33,6 +33,8 @@ const SLOW_START: Duration = Duration::from_secs(60);
 const INITIAL_RESTART_DELAY: Duration = Duration::from_millis(200);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// The server's files are listed after every so many pings.
+const PINGS_PER_LISTING: u64 = 5;
 /// InfluxDB is considered hung if it neither responds nor makes progress for this long.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A server that does not respond for this long is restarted even if it is busy, because failing can keep it busy.
@@ -109,12 +111,27 @@ fn is_installed() -> bool {
 struct Server {
     child: Child,
     process: Process,
+    pings: u64,
+    last_check: FileCheck,
+}
+
+/// The result of comparing the server's files with their stored list.
+#[derive(PartialEq, Eq)]
+enum FileCheck {
+    Complete,
+    Incomplete,
+    Failed,
 }
 
 impl Server {
     fn new(child: Child) -> std::io::Result<Self> {
         let process = Process::from_child(&child)?;
-        Ok(Self { child, process })
+        Ok(Self {
+            child,
+            process,
+            pings: 0,
+            last_check: FileCheck::Complete,
+        })
     }
 }
 
@@ -223,8 +240,6 @@ impl Metrics {
         let _starting = self.starts.starting();
         let not_started = |error| format!("InfluxDB cannot be started in {}: {error}", self.options.dir.display());
         self.prepare_start().await.map_err(not_started)?;
-        let metrics = Arc::clone(self);
-        let has_zeroed_wal = run_blocking(move || metrics.check_wal()).await.map_err(not_started)?;
         let mut server = Server::new(self.spawn(".").await.map_err(not_started)?).map_err(not_started)?;
         if let Err(reason) = self.wait_until_initialized(&mut server).await {
             let exit_status = server.child.try_wait().map_err(not_started)?;
@@ -232,9 +247,7 @@ impl Metrics {
             return Err(reason);
         }
         let metrics = Arc::clone(self);
-        run_blocking(move || metrics.keep_files(has_zeroed_wal))
-            .await
-            .map_err(not_started)?;
+        run_blocking(move || metrics.keep_files()).await.map_err(not_started)?;
         self.starts.record_ready();
         self.influx.state.send_replace(ServerState::Running);
         Ok(server)
@@ -244,7 +257,11 @@ impl Metrics {
         let version = run_probe(PROGRAM, &["version"]).await?;
         check_version(&String::from_utf8_lossy(&version.stdout))?;
         let metrics = Arc::clone(self);
-        let needs_trial = run_blocking(move || metrics.prepare_files()).await?;
+        let preparation = run_blocking(move || metrics.prepare_files());
+        let needs_trial = tokio::select! {
+            needs_trial = progress::allow(progress::LONG_ROUND, preparation) => needs_trial?,
+            never = self.report_slow_start() => match never {},
+        };
         if !needs_trial {
             return Ok(());
         }
@@ -282,7 +299,7 @@ impl Metrics {
     }
 
     /// Returns the server if it responds, and kills it if it hangs.
-    async fn ping(&self, mut server: Server) -> Result<Server, String> {
+    async fn ping(self: &Arc<Self>, mut server: Server) -> Result<Server, String> {
         let response = server
             .process
             .while_progressing(UNRESPONSIVE_TIMEOUT, self.wait_for_response());
@@ -294,7 +311,33 @@ impl Metrics {
                 return Err(format!("InfluxDB has not responded for {} s", BUSY_TIMEOUT.as_secs()));
             }
         }
+        if server.pings.is_multiple_of(PINGS_PER_LISTING) {
+            self.check_files(&mut server).await?;
+        }
+        server.pings += 1;
         Ok(server)
+    }
+
+    /// Fails if the server's files are incomplete twice in a row. The next start then records the loss.
+    async fn check_files(self: &Arc<Self>, server: &mut Server) -> Result<(), String> {
+        let metrics = Arc::clone(self);
+        let listed = run_blocking(move || metrics.update_listing()).await;
+        let check = match listed {
+            Ok(false) => FileCheck::Complete,
+            Ok(true) if server.last_check == FileCheck::Incomplete => {
+                return Err("some of InfluxDB's files were deleted or shortened while it was running".into());
+            }
+            Ok(true) => FileCheck::Incomplete,
+            // The server works without the listing, for example on a full disk.
+            Err(error) => {
+                if server.last_check != FileCheck::Failed {
+                    tracing::warn!(%error, "failed to store the list of InfluxDB's files");
+                }
+                FileCheck::Failed
+            }
+        };
+        server.last_check = check;
+        Ok(())
     }
 
     /// Waits until the server exits, and returns the cause for the status.

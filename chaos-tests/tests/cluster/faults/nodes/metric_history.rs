@@ -1,6 +1,8 @@
 //! A new node receives the earlier metrics, and its console plots them (docs/applications/metrics.md).
 
-use std::path::Path;
+use std::fmt::Write;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -220,8 +222,7 @@ async fn a_node_gives_up_damaged_metrics_and_copies_them_again() {
             .filter(Value::is_array)
     };
     wait_for("the first copy", TIMEOUT, read).await;
-    let server_of = |status: &Value| status["nodes"][1]["report"]["parts"]["servers"]["details"]["influxdb"].clone();
-    let reports_no_loss = |status: &Value| server_of(status).is_object() && server_of(status)["data_lost_at"].is_null();
+    let reports_no_loss = |status: &Value| server(status).is_object() && data_lost_at(status).is_none();
     test.wait_for_status(2, "a new node", reports_no_loss).await;
 
     let dir = test.cluster.node(2).data_dir.join("influxdb");
@@ -230,6 +231,8 @@ async fn a_node_gives_up_damaged_metrics_and_copies_them_again() {
     let progress_file = dir.with_extension("history.json");
     for damage in [
         "zeroed log",
+        "shortened log",
+        "missing log",
         "missing files",
         "empty catalog",
         "zeroed catalog",
@@ -238,8 +241,15 @@ async fn a_node_gives_up_damaged_metrics_and_copies_them_again() {
     ] {
         let has_copied = || async { (!progress_file.exists()).then_some(()) };
         wait_for("the end of the copy", TIMEOUT, has_copied).await;
+        wait_for_listing(&dir).await;
         test.stop(2).await;
         match damage {
+            "shortened log" => {
+                for segment in wal_segments(&dir) {
+                    std::fs::write(segment, "").unwrap();
+                }
+            }
+            "missing log" => std::fs::remove_dir_all(dir.join("wal")).unwrap(),
             "zeroed log" => {
                 for segment in wal_segments(&dir) {
                     let length = segment.metadata().unwrap().len();
@@ -262,21 +272,119 @@ async fn a_node_gives_up_damaged_metrics_and_copies_them_again() {
         test.cluster.start(2).await.unwrap();
         let series = wait_for(damage, TIMEOUT, read).await;
         assert_eq!(series[0]["values"][0][1].as_f64(), Some(7.0), "{damage}: {series}");
-        let reports_loss = |status: &Value| {
-            let server = server_of(status);
-            let time = server["data_lost_at"].as_str();
-            time.is_some_and(|time| time.parse::<jiff::Timestamp>().unwrap() > started)
-        };
+        let reports_loss = |status: &Value| data_lost_at(status).is_some_and(|time| time > started);
         test.wait_for_status(2, damage, reports_loss).await;
     }
     assert!(dir.join("damaged/data").exists());
 }
 
-fn wal_segments(server_dir: &Path) -> Vec<std::path::PathBuf> {
-    let list = |dir: std::path::PathBuf| dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
-    let databases = list(server_dir.join("wal"));
-    let shards = databases.flat_map(|database| list(database.join("autogen")));
-    let segments: Vec<_> = shards.flat_map(list).collect();
+/// Returns the number of written points. The server writes a file of points when 25 MiB of them are in its memory.
+async fn write_point_file(test: &TestCluster, dir: &Path) -> u64 {
+    const POINTS: i64 = 300_000;
+    const SERIES: i64 = 6;
+    let yesterday = (conclave_runtime::clock::now().as_second() / DAY - 1) * DAY;
+    for series in 0..SERIES {
+        let mut lines = String::new();
+        for point in 0..POINTS {
+            let host = point / DAY;
+            let value = point * point % 9973;
+            let time = yesterday + point % DAY;
+            writeln!(lines, "dense,host={series}-{host} value={value} {time}").unwrap();
+        }
+        write_points(test, 1, &lines);
+    }
+    let find = || async { point_files(dir).into_iter().next() };
+    wait_for("a file of points", TIMEOUT, find).await;
+    (POINTS * SERIES) as u64
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `damaged-servers`; it writes millions of points"]
+async fn a_node_reports_damaged_and_deleted_files_of_points_and_keeps_their_intact_blocks() {
+    let test = TestCluster::one().await;
+    let api = test.api(1);
+    wait_for("InfluxDB", TIMEOUT, || query(&api, "_managers", "SHOW MEASUREMENTS")).await;
+    let dir = test.cluster.node(1).data_dir.join("influxdb");
+    let written = write_point_file(&test, &dir).await;
+    let count_points = async || {
+        let read = || query(&api, "_managers", "SELECT count(value) FROM dense");
+        let series = wait_for("the number of points", TIMEOUT, read).await;
+        series[0]["values"][0][1].as_u64().unwrap_or(0)
+    };
+    let wait_for_loss = async |after: jiff::Timestamp| {
+        let is_reported = |status: &Value| data_lost_at(status).is_some_and(|time| time > after);
+        test.wait_for_status(1, "the loss", is_reported).await;
+    };
+    let restart_without_loss = async |expected_points: u64| {
+        wait_for_listing(&dir).await;
+        test.stop(1).await;
+        // Without the listing, the node checks every file.
+        std::fs::remove_file(dir.with_extension("files.json")).unwrap();
+        test.cluster.start(1).await.unwrap();
+        assert_eq!(count_points().await, expected_points);
+        wait_for_listing(&dir).await;
+        test.wait_for_status(1, "no loss", |status| {
+            server(status).is_object() && data_lost_at(status).is_none()
+        })
+        .await;
+    };
+    restart_without_loss(written).await;
+
+    test.stop(1).await;
+    for path in point_files(&dir) {
+        let file = std::fs::File::options().write(true).open(path).unwrap();
+        file.write_all_at(&[0; 4096], 8192).unwrap();
+    }
+    let damaged_at = conclave_runtime::clock::now();
+    test.cluster.start(1).await.unwrap();
+    wait_for_loss(damaged_at).await;
+    let remaining = count_points().await;
+    assert!((written / 100 * 99..written).contains(&remaining), "{remaining}");
+    restart_without_loss(remaining).await;
+
+    // The running server keeps reading a deleted file, so the manager must restart it.
+    let deleted_at = conclave_runtime::clock::now();
+    for path in point_files(&dir) {
+        std::fs::remove_file(path).unwrap();
+    }
+    wait_for_loss(deleted_at).await;
+    assert!(count_points().await < remaining);
+}
+
+fn server(status: &Value) -> &Value {
+    let nodes = status["nodes"].as_array().unwrap();
+    &nodes.last().unwrap()["report"]["parts"]["servers"]["details"]["influxdb"]
+}
+
+/// Returns the time at which the newest node gave up metrics.
+fn data_lost_at(status: &Value) -> Option<jiff::Timestamp> {
+    Some(server(status)["data_lost_at"].as_str()?.parse().unwrap())
+}
+
+/// Waits until the manager has listed a segment of the write-ahead log.
+async fn wait_for_listing(server_dir: &Path) {
+    let has_segment = || async {
+        let listing = std::fs::read_to_string(server_dir.with_extension("files.json")).ok()?;
+        listing.contains(".wal").then_some(())
+    };
+    wait_for("the listing of InfluxDB's files", TIMEOUT, has_segment).await;
+}
+
+fn shard_files(root: &Path) -> Vec<PathBuf> {
+    let list = |dir: PathBuf| dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let policies = list(root.to_owned()).map(|database| database.join("autogen"));
+    let shards = policies.filter(|policy| policy.exists()).flat_map(list);
+    shards.flat_map(list).collect()
+}
+
+fn point_files(server_dir: &Path) -> Vec<PathBuf> {
+    let mut files = shard_files(&server_dir.join("data"));
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "tsm"));
+    files
+}
+
+fn wal_segments(server_dir: &Path) -> Vec<PathBuf> {
+    let segments = shard_files(&server_dir.join("wal"));
     assert!(!segments.is_empty());
     segments
 }
