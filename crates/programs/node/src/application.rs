@@ -29,8 +29,8 @@ use conclave_workflow::Settings;
 use tokio::sync::watch;
 
 use crate::messaging::Messaging;
-use crate::settings::LiveSettings;
 use crate::{data_dir, operations};
+use conclave_settings::LiveSettings;
 
 /// The settings and the storage on which the application is built.
 pub(crate) struct ApplicationInputs<'a> {

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use crate::backup;
 use crate::external_database::{connection_options, unfinished_restore_file};
-use crate::settings::LiveSettings;
+use conclave_settings::LiveSettings;
 
 /// A managed or an external database.
 #[derive(Clone)]

@@ -18,7 +18,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::json;
 
 use crate::preflight::load_certificate;
-use crate::settings::LiveSettings;
+use conclave_settings::LiveSettings;
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// Limits on plain HTTP connections, which anyone can open.

@@ -6,8 +6,8 @@ use anyhow::Result;
 use conclave_cluster_state::settings::CONFIGURATION;
 use conclave_config::{ConfigFile, NodeConfig, SettingsCopy};
 use conclave_consensus::StoppedNode;
-use conclave_node::settings::ClusterSettings;
-use conclave_node::settings::sources::{import_from_file, is_target_access};
+use conclave_settings::ClusterSettings;
+use conclave_settings::sources::{import_from_file, is_target_access};
 
 use crate::RestoreRequest;
 use crate::stopped_node::identity;

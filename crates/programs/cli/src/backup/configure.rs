@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use conclave_config::NodeConfig;
-use conclave_node::settings::sources::import_from_file;
+use conclave_settings::sources::import_from_file;
 use conclave_status::ClusterStatus;
 use serde_json::json;
 

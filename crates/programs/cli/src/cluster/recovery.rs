@@ -7,12 +7,12 @@ use anyhow::{Context, Result, bail};
 use conclave_cluster_state::settings::STATE_BACKUP_KEYS;
 use conclave_consensus::{Backup, read_backup, restore as restore_state};
 use conclave_node::DataDirectoryLock;
-use conclave_node::settings::ClusterSettings;
 use conclave_restore::external;
 use conclave_restore::stopped_node::{
     ensure_not_running, ensure_unused, identity, lock_stopped_data_dir, open_database, prepare_data_dir, salvage_state,
 };
 use conclave_runtime::durable::{self, Durability};
+use conclave_settings::ClusterSettings;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::database_identity::DatabaseAcceptance;
 use conclave_cluster_state::settings::{DATABASE_ACCEPTANCE, DATABASE_LINEAGE};
-use conclave_node::database_identity::{ExpectedDatabase, FilePlan, Verdict};
+use conclave_database_identity::{ExpectedDatabase, FilePlan, Verdict};
 use conclave_store::{DatabaseIdentity, FileReferences, HeldWork, Store};
 use serde_json::{Value, json};
 use uuid::Uuid;

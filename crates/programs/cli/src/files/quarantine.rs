@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 use conclave_cluster_state::files::Manifest;
+use conclave_database_identity::quarantined_paths;
 use conclave_filesync::{Entry, Expected};
-use conclave_node::database_identity::quarantined_paths;
 use serde_json::json;
 
 use super::{connect, parse};

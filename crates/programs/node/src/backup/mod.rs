@@ -24,7 +24,7 @@ use conclave_store::Store;
 use futures::FutureExt;
 use tokio::sync::watch;
 
-use crate::settings::LiveSettings;
+use conclave_settings::LiveSettings;
 use key_backup::KeyBackup;
 pub use trial::{Trial, TrialOptions, describe_missing_files, describe_undecryptable, trial_restore};
 

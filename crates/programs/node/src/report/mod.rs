@@ -25,14 +25,14 @@ use tokio::sync::watch;
 use crate::backlog::Backlog;
 use crate::backup::Backups;
 use crate::database::DatabaseBackend;
-use crate::database_identity::DatabaseGuard;
 use crate::elections::Elections;
 use crate::load_shedding::LoadShedder;
 use crate::messaging::Messaging;
 use crate::monitors::Monitors;
 use crate::request_metrics::RequestMetrics;
 use crate::servers::Servers;
-use crate::settings::LiveSettings;
+use conclave_database_identity::DatabaseGuard;
+use conclave_settings::LiveSettings;
 use evidence::{Changes, Judge};
 
 /// The name of the periodic task that drives rolling restarts.

@@ -24,8 +24,8 @@ use crate::application::{Application, ApplicationInputs, ClusterInputs, WorkerSt
 use crate::listeners::Listeners;
 use crate::messaging::Messaging;
 use crate::secrets::RaftSettings;
-use crate::settings::LiveSettings;
 use crate::view::constant;
+use conclave_settings::LiveSettings;
 use single_node::SingleNode;
 
 /// Serves the REST API and the file server until `tasks` stop. The store must have the current schema, and the

@@ -27,8 +27,8 @@ use crate::database::DatabaseBackend;
 use crate::joining::Joining;
 use crate::listeners::Listeners;
 use crate::preflight::Preflight;
-use crate::settings::LiveSettings;
 use crate::{log_bundles, public_ports, restart};
+use conclave_settings::LiveSettings;
 use control_plane::{ControlPlane, ControlPlaneSockets};
 use health::{Health, ReporterOptions};
 use listeners::{ApiPorts, ApiRoutes};
@@ -119,9 +119,13 @@ pub(crate) async fn start_node(
     // The components below open their connections on the services runtime.
     let _runtime_guard = services_runtime.enter();
     let status = control_plane.status_api.collector();
-    startup
-        .settings
-        .start_sync(preflight.file, &control_plane.consensus, status, &task_groups.services);
+    startup.settings.start_sync(
+        preflight.file,
+        crate::check_files,
+        &control_plane.consensus,
+        status,
+        &task_groups.services,
+    );
     let (storage, backups) = Storage::start(&startup, &control_plane, listeners.files)?;
     let joining = Joining {
         consensus: control_plane.consensus.clone(),

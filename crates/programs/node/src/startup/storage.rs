@@ -18,11 +18,11 @@ use super::Startup;
 use super::control_plane::ControlPlane;
 use crate::backup::{BackupParts, Backups};
 use crate::database::configure_store;
-use crate::database_identity::{DatabaseGuard, Verification, start_renewal};
 use crate::messaging::Messaging;
-use crate::outages::OutageRecorder;
 use crate::upgrade::UpgradeDriver;
-use crate::{bootstrap, primary_changes, retention, secrets, upgrade};
+use crate::{primary_changes, secrets, upgrade};
+use conclave_database_identity::{DatabaseGuard, Verification, bootstrap, start_renewal};
+use conclave_outages::OutageRecorder;
 
 const STORE_CONNECTIONS: usize = 24;
 /// Interval for checking whether a paused store has become idle. It is short because requests finish within
@@ -73,7 +73,7 @@ impl Storage {
         if database.managed().is_some() {
             crate::warm_sessions::start(consensus, &store, &schema, services);
         }
-        retention::start(&startup.settings, &store, &schema, services);
+        conclave_retention::start(&startup.settings, &store, &schema, services);
 
         let backup_parts = BackupParts {
             settings: startup.settings.clone(),

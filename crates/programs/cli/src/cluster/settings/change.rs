@@ -11,9 +11,9 @@ use conclave_cluster_state::{ClusterState, Rejection};
 use conclave_config::{ConfigFile, Key, NodeConfig};
 use conclave_consensus::{AdminClient, ConsensusError, cluster_incarnation};
 use conclave_net::{ClusterKey, PublicCertificate};
-use conclave_node::settings::{ClusterSettings, HIDDEN, node_retention, shortened_retention};
 use conclave_postgres::parameters::Parameters;
 use conclave_runtime::clock;
+use conclave_settings::{ClusterSettings, HIDDEN, node_retention, shortened_retention};
 use conclave_types::Feature;
 use nix::unistd::{Uid, User};
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ use super::{cluster_key, postgres, rollout};
 use crate::cluster::stranded_agents::AgentArgs;
 use crate::cluster::{NodeArgs, identity, lockout, virtual_ip};
 use crate::state_copy::fetch_state;
-use conclave_node::settings::sources::{is_target_access, read_source};
+use conclave_settings::sources::{is_target_access, read_source};
 
 /// The smallest configuration file with which a node can join.
 const NEW_NODE: &str = "node: {name: new, address: 127.0.0.1}\ndata_dir: /var/lib/conclave";

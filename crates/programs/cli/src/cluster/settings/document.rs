@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_config::{ClusterValues, Key, insert_nested};
-use conclave_node::settings::{ClusterSettings, HIDDEN};
+use conclave_settings::{ClusterSettings, HIDDEN};
 use serde_json::{Value, json};
 
 use super::{Change, ChangeArgs};

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
 use conclave_config::Key;
-use conclave_node::settings::sources::{self, import_from_file};
+use conclave_settings::sources::{self, import_from_file};
 use serde_json::{Value, json};
 
 use super::{NodeArgs, identity};

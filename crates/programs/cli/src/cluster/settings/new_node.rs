@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use conclave_config::NodeConfig;
 use conclave_consensus::{JoinOptions, join_with_configuration};
 use conclave_net::NodeIdentity;
-use conclave_node::settings::ClusterSettings;
+use conclave_settings::ClusterSettings;
 
 /// Joins a cluster, and stores its settings.
 pub(crate) async fn join(options: &JoinOptions) -> Result<NodeIdentity> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use conclave_config::{ConfigFile, Key, SettingsCopy, ValueSource, nested_value};
-use conclave_node::settings::{ClusterSettings, HIDDEN};
+use conclave_settings::{ClusterSettings, HIDDEN};
 use serde::Serialize;
 use serde_json::{Value, json};
 

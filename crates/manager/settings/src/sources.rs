@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 use anyhow::{Context, Result};
 use conclave_config::{ConfigFile, Key, ValueSource};
 
-use super::{ClusterSettings, read_file};
+use crate::{ClusterSettings, read_file};
 
 /// Reads a path, `env:VARIABLE`, or standard input for `-`.
 pub fn read_source(source: &str) -> Result<Vec<u8>> {

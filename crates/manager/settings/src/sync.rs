@@ -14,8 +14,8 @@ use conclave_status_api::StatusCollector;
 use conclave_types::Feature;
 use serde_json::Value;
 
-use super::agreement::{disagreement, effective_retention, node_retention};
-use super::{ClusterSettings, LiveSettings};
+use crate::agreement::{disagreement, effective_retention, node_retention};
+use crate::{ClusterSettings, LiveSettings};
 
 /// Interval for restoring a copy that was deleted or damaged.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -24,9 +24,19 @@ const UPGRADE_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum delay between two looks at the state, which changes a thousand times a second under load.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Checks whether a node could start with a configuration. It may block.
+pub type StartCheck = fn(&NodeConfig) -> Result<()>;
+
 impl LiveSettings {
     /// Starts the job. `file` is the configuration file with which the node has started.
-    pub(crate) fn start_sync(&self, file: ConfigFile, consensus: &Consensus, status: StatusCollector, tasks: &Tasks) {
+    pub fn start_sync(
+        &self,
+        file: ConfigFile,
+        check: StartCheck,
+        consensus: &Consensus,
+        status: StatusCollector,
+        tasks: &Tasks,
+    ) {
         let has_quorum = Condition::watch(consensus.leadership(), |leadership| leadership.has_quorum);
         let is_bootstrapped = Condition::watch(consensus.state(), |state| state.facts().is_some());
         let job = Job::new("cluster settings")
@@ -38,6 +48,7 @@ impl LiveSettings {
         let sync = SettingsSync {
             live: self.clone(),
             file,
+            check,
             consensus: consensus.clone(),
             status,
             inputs: Inputs::default(),
@@ -68,6 +79,7 @@ impl Inputs {
 struct SettingsSync {
     live: LiveSettings,
     file: ConfigFile,
+    check: StartCheck,
     consensus: Consensus,
     status: StatusCollector,
     inputs: Inputs,
@@ -128,7 +140,8 @@ impl SettingsSync {
         let revision = settings.revision;
         let file = self.file.clone();
         let running = self.live.current();
-        let stored = tokio::task::spawn_blocking(move || check_and_store(&settings, &file, &running)).await?;
+        let check = self.check;
+        let stored = tokio::task::spawn_blocking(move || check_and_store(&settings, &file, &running, check)).await?;
         let config = stored.inspect_err(|error| {
             // The job is quiet, but an operator is waiting for this reason.
             if self.live.details().failed_revision != Some(revision) {
@@ -152,13 +165,18 @@ impl SettingsSync {
 }
 
 /// Replaces the node's copy only if the node could start with it. This function blocks.
-fn check_and_store(settings: &ClusterSettings, file: &ConfigFile, running: &NodeConfig) -> Result<NodeConfig> {
+fn check_and_store(
+    settings: &ClusterSettings,
+    file: &ConfigFile,
+    running: &NodeConfig,
+    check: StartCheck,
+) -> Result<NodeConfig> {
     let dir = SettingsCopy::dir(&running.data_dir);
     let combined = file.combine(&settings.values, &dir).map_err(anyhow::Error::msg);
     let config = combined.context("they do not fit this node's configuration file")?;
     if config != *running {
         settings.write_files(&dir)?;
-        crate::check_files(&config)?;
+        check(&config)?;
     }
     settings.write_copy(&running.data_dir)?;
     Ok(config)

@@ -7,7 +7,7 @@ use conclave_status::{CauseCode, Problem};
 use conclave_store::DatabaseIdentity;
 use conclave_types::Feature;
 
-use super::file_plan::has_uploads;
+use crate::file_plan::has_uploads;
 
 /// The result of comparing a database with the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,9 +58,9 @@ impl Verdict {
 /// The part of the cluster state that describes the database.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExpectedDatabase {
-    pub(super) cluster_id: String,
+    pub(crate) cluster_id: String,
     /// The newest token that the cluster has recorded.
-    pub(super) token: Option<DatabaseToken>,
+    pub(crate) token: Option<DatabaseToken>,
     /// The server of an external database.
     server: Option<String>,
     /// Whether a release that records no token may have run this cluster.

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// A shorter gap is the heartbeat's interval and a slow commit, unless the primary has changed or its manager has
 /// restarted.
-pub(super) const MIN_STALL: Duration = Duration::from_millis(1750);
+pub(crate) const MIN_STALL: Duration = Duration::from_millis(1750);
 /// A longer time without a quorum is not an election.
 const MIN_QUORUM_LOSS: Duration = Duration::from_secs(3);
 
@@ -39,7 +39,7 @@ fn observe(change: &mut Option<Change>, is_in_progress: bool, now: Instant) {
 
 /// What this manager has seen of the cluster.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Evidence {
+pub(crate) struct Evidence {
     started: Instant,
     no_quorum_since: Option<Instant>,
     /// The last time at which the quorum was missing for too long.
@@ -49,7 +49,7 @@ pub(super) struct Evidence {
 }
 
 impl Evidence {
-    pub(super) fn new(started: Instant) -> Self {
+    pub(crate) fn new(started: Instant) -> Self {
         Self {
             started,
             no_quorum_since: None,
@@ -59,7 +59,7 @@ impl Evidence {
         }
     }
 
-    pub(super) fn observe_quorum(&mut self, has_quorum: bool, now: Instant) {
+    pub(crate) fn observe_quorum(&mut self, has_quorum: bool, now: Instant) {
         let since = self.no_quorum_since.unwrap_or(now);
         if now - since >= MIN_QUORUM_LOSS * conclave_runtime::timeout_scale() {
             self.quorum_loss = Some(now);
@@ -67,7 +67,7 @@ impl Evidence {
         self.no_quorum_since = (!has_quorum).then_some(since);
     }
 
-    pub(super) fn observe_change(&mut self, kind: Option<&ChangeKind>, now: Instant) {
+    pub(crate) fn observe_change(&mut self, kind: Option<&ChangeKind>, now: Instant) {
         observe(&mut self.failover, matches!(kind, Some(ChangeKind::Failover)), now);
         observe(
             &mut self.switchover,
@@ -78,7 +78,7 @@ impl Evidence {
 
     /// Corrects a gap that was measured by the clocks of two primaries. It is too short if it does not include the
     /// change of the primary, and then starts with that change.
-    pub(super) fn without_skew(&self, gap: Duration, now: Instant) -> Duration {
+    pub(crate) fn without_skew(&self, gap: Duration, now: Instant) -> Duration {
         let latest = [self.failover, self.switchover]
             .into_iter()
             .flatten()
@@ -89,7 +89,7 @@ impl Evidence {
     }
 
     /// Estimates how long writes continued at the start of a gap that has just ended.
-    pub(super) fn time_before_outage(&self, gap: Duration, cause: OutageCause, now: Instant) -> Duration {
+    pub(crate) fn time_before_outage(&self, gap: Duration, cause: OutageCause, now: Instant) -> Duration {
         let before = |change: Option<Change>| {
             let since_change = change.map_or(Duration::ZERO, |change| now - change.first);
             gap.saturating_sub(since_change).min(super::HEARTBEAT_INTERVAL)
@@ -103,7 +103,7 @@ impl Evidence {
     }
 
     /// Returns the cause of a gap that has just ended, or `None` if it is no outage.
-    pub(super) fn cause(&self, gap: Duration, now: Instant) -> Option<OutageCause> {
+    pub(crate) fn cause(&self, gap: Duration, now: Instant) -> Option<OutageCause> {
         // A switchover that ends a stall has not caused it.
         let switchover = self.switchover.filter(|change| gap < (now - change.first) + MIN_STALL);
         let causes = [

@@ -31,15 +31,15 @@ const MAINTENANCE_TIMEOUT: Duration = Duration::from_millis(500);
 const RECORD_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The tasks that measure and record outages.
-pub(crate) struct OutageRecorder {
-    pub(crate) node: String,
-    pub(crate) consensus: Consensus,
-    pub(crate) store: Store,
+pub struct OutageRecorder {
+    pub node: String,
+    pub consensus: Consensus,
+    pub store: Store,
     /// Whether the cluster has no primary of its own. The leader then commits the heartbeat.
-    pub(crate) is_database_external: bool,
+    pub is_database_external: bool,
     /// It is set while requests wait for a switchover.
-    pub(crate) write_pause: watch::Receiver<bool>,
-    pub(crate) schema: watch::Receiver<bool>,
+    pub write_pause: watch::Receiver<bool>,
+    pub schema: watch::Receiver<bool>,
 }
 
 /// The last heartbeat that was acknowledged.
@@ -85,7 +85,7 @@ fn is_primary(state: &ClusterState, node: NodeId) -> bool {
 }
 
 impl OutageRecorder {
-    pub(crate) fn start(self, tasks: &Tasks) {
+    pub fn start(self, tasks: &Tasks) {
         let evidence = watch::Sender::new(Evidence::new(Instant::now()));
         let unrecorded = Unrecorded::default();
         let writer = OutageWriter {

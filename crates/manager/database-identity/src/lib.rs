@@ -4,6 +4,7 @@
 //! `verdict`, `server` and `file_plan` decide without I/O. `guard` applies the verdict to every connection,
 //! `verification` establishes the verdict and carries out an operator's acceptance, and `renewal` advances the token.
 
+pub mod bootstrap;
 mod file_plan;
 mod guard;
 mod renewal;
@@ -12,7 +13,7 @@ mod verdict;
 mod verification;
 
 pub use file_plan::{FilePlan, quarantined_paths};
-pub(crate) use guard::DatabaseGuard;
-pub(crate) use renewal::start_renewal;
+pub use guard::DatabaseGuard;
+pub use renewal::start_renewal;
 pub use verdict::{ExpectedDatabase, Verdict};
-pub(crate) use verification::Verification;
+pub use verification::Verification;

@@ -10,5 +10,6 @@ mod stored;
 mod sync;
 
 pub use agreement::{node_retention, shortened_retention};
-pub(crate) use live::{AgreedRetention, LiveSettings};
+pub use live::{AgreedRetention, LiveSettings};
 pub use stored::{ClusterSettings, HIDDEN, read_file};
+pub use sync::StartCheck;

@@ -9,13 +9,13 @@ use conclave_runtime::{Retry, Shutdown, Tasks};
 use conclave_store::{SchemaRelease, Store, StoreError};
 use tokio::sync::watch;
 
-use crate::database_identity::Verification;
+use crate::Verification;
 
 /// Starts the bootstrap task. The returned value becomes `true` once the database is ready for this version.
 ///
 /// `managed` is the cluster's own database, or `None` if the database is external. It only exists once the cluster has
 /// agreed on a primary.
-pub(crate) fn start(verification: Verification, managed: Option<Database>, tasks: &Tasks) -> watch::Receiver<bool> {
+pub fn start(verification: Verification, managed: Option<Database>, tasks: &Tasks) -> watch::Receiver<bool> {
     let (done, ready) = watch::channel(false);
     let (role_created, can_connect) = watch::channel(false);
     verification.clone().start(&can_connect, tasks);

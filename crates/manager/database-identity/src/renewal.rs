@@ -9,8 +9,8 @@ use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_store::{DatabaseActivity, Store};
 use tokio::sync::watch;
 
-use super::DatabaseGuard;
-use super::file_plan::archive_digest;
+use crate::DatabaseGuard;
+use crate::file_plan::archive_digest;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two renewals for changes that involve no files.
@@ -39,7 +39,7 @@ struct Renewal {
     renewed: Option<Sample>,
 }
 
-pub(crate) fn start_renewal(
+pub fn start_renewal(
     guard: &DatabaseGuard,
     consensus: Consensus,
     store: Store,

@@ -11,13 +11,13 @@ use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
 use conclave_store::Store;
 use tokio::sync::watch;
 
-use super::LiveSettings;
+use crate::LiveSettings;
 
 const TASK: &str = "hook settings";
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl LiveSettings {
-    pub(crate) fn start_hook_activation(&self, store: &Store, tasks: &Tasks) {
+    pub fn start_hook_activation(&self, store: &Store, tasks: &Tasks) {
         let changes = self.subscribe();
         let config = changes.borrow().clone();
         let activation = HookActivation {

@@ -55,13 +55,13 @@ pub fn quarantined_paths(manifest: &Manifest) -> Vec<String> {
 }
 
 /// Returns whether the file store has something that only a cluster with a database can have stored.
-pub(super) fn has_uploads(manifest: &Manifest) -> bool {
+pub(crate) fn has_uploads(manifest: &Manifest) -> bool {
     let areas = ["uploaded-blueprints", "plugins", "snapshots", PACKS_DIR];
     areas.iter().any(|area| !descendants(manifest, area, 1).is_empty())
 }
 
 /// Returns the content hash of the archive in a blueprint's directory below `uploaded-blueprints`.
-pub(super) fn archive_digest(manifest: &Manifest, directory: &str) -> Option<String> {
+pub(crate) fn archive_digest(manifest: &Manifest, directory: &str) -> Option<String> {
     let directory = parse_path(directory).ok()?;
     let archive = manifest.tree(&directory).find_map(|(_, live)| live.entry.file())?;
     Some(archive.content.to_string())
@@ -119,7 +119,7 @@ impl FilePlan {
     }
 
     /// Returns the steps of one atomic change. It fails if a path has changed since `manifest`.
-    pub(super) fn steps(&self, manifest: &Manifest, acceptance: Uuid) -> Result<Vec<Step>, FileSyncError> {
+    pub(crate) fn steps(&self, manifest: &Manifest, acceptance: Uuid) -> Result<Vec<Step>, FileSyncError> {
         let rename = |from: &str, to: &str| {
             let from = parse_path(from)?;
             let to = parse_path(to)?;

@@ -20,8 +20,8 @@ use conclave_store::{DatabaseIdentity, IdentityGuard, SchemaRelease, Store};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::{DatabaseGuard, ExpectedDatabase, FilePlan, Verdict, server};
 use crate::bootstrap;
+use crate::{DatabaseGuard, ExpectedDatabase, FilePlan, Verdict, server};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -30,15 +30,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const HOLD_PREFIX: &str = "database-";
 
 #[derive(Clone)]
-pub(crate) struct Verification {
-    pub(crate) guard: Arc<DatabaseGuard>,
-    pub(crate) consensus: Consensus,
-    pub(crate) store: Store,
-    pub(crate) files: FileSync,
-    pub(crate) release: SchemaRelease,
-    pub(crate) is_managed: bool,
+pub struct Verification {
+    pub guard: Arc<DatabaseGuard>,
+    pub consensus: Consensus,
+    pub store: Store,
+    pub files: FileSync,
+    pub release: SchemaRelease,
+    pub is_managed: bool,
     /// The other nodes' servers that this node has made outdated.
-    pub(crate) fenced_servers: BTreeSet<String>,
+    pub fenced_servers: BTreeSet<String>,
 }
 
 /// The cluster state, and the database's identity as a new connection has read it afterwards.
@@ -83,7 +83,7 @@ impl Work for Verification {
 
 impl Verification {
     /// Starts the job. `can_connect` becomes `true` when the manager's database role exists.
-    pub(crate) fn start(self, can_connect: &watch::Receiver<bool>, tasks: &Tasks) {
+    pub fn start(self, can_connect: &watch::Receiver<bool>, tasks: &Tasks) {
         let job = Job::new("database identity")
             .needs(can_connect)
             .every(INTERVAL)

@@ -20,7 +20,7 @@ const SERVER_LOGS: [&str; 2] = ["postgres/postgres.log", "influxdb.log"];
 const MAX_KEPT_BYTES: u64 = 16 << 20;
 
 /// Applies the retention settings. Without the current time, nothing expires by its age.
-pub(super) fn expire(data_dir: &Path, periods: &Retention, now: Option<Timestamp>) -> Result<()> {
+pub(crate) fn expire(data_dir: &Path, periods: &Retention, now: Option<Timestamp>) -> Result<()> {
     for log in SERVER_LOGS.iter().filter(|_| periods.server_log_size > 0) {
         let path = data_dir.join(log);
         let rotated = unless_missing(rotate(&path, u64::from(periods.server_log_size) << 20));
@@ -125,7 +125,7 @@ mod tests {
         let old = std::fs::read_to_string(dir.path().join("influxdb.log.old")).unwrap();
         assert!(old.len() == 1 << 20 && old.ends_with("end"));
         assert!(quarantined.exists() && log.metadata().unwrap().len() == 0);
-        expire(dir.path(), &crate::retention::paused(&periods), in_days(8)).unwrap();
+        expire(dir.path(), &crate::paused(&periods), in_days(8)).unwrap();
         assert!(quarantined.exists(), "the nodes disagree");
         let lost_entries = dir.path().join("raft.lost-2-40");
         std::fs::create_dir(&lost_entries).unwrap();

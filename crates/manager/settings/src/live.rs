@@ -15,22 +15,22 @@ use tokio::sync::watch;
 const DIGEST_LENGTH: usize = 12;
 
 /// The configuration by which the node may delete, or `None` while the members are not known to agree about retention.
-pub(crate) type AgreedRetention = Option<Arc<NodeConfig>>;
+pub type AgreedRetention = Option<Arc<NodeConfig>>;
 
 /// The current configuration, for the components that follow its changes. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct LiveSettings {
+pub struct LiveSettings {
     config: watch::Sender<Arc<NodeConfig>>,
     retention: watch::Sender<AgreedRetention>,
     details: Arc<Mutex<ConfigurationDetails>>,
     /// The configuration that each restartable component has last processed.
-    pub(super) processed: Arc<Mutex<BTreeMap<&'static str, Arc<NodeConfig>>>>,
+    pub(crate) processed: Arc<Mutex<BTreeMap<&'static str, Arc<NodeConfig>>>>,
     values_at_start: Arc<BTreeMap<String, Value>>,
-    pub(super) cluster_key: ClusterKey,
+    pub(crate) cluster_key: ClusterKey,
 }
 
 impl LiveSettings {
-    pub(crate) fn new(config: &NodeConfig, cluster_key: &ClusterKey) -> Self {
+    pub fn new(config: &NodeConfig, cluster_key: &ClusterKey) -> Self {
         let settings = Self {
             config: watch::Sender::new(Arc::new(config.clone())),
             retention: watch::Sender::default(),
@@ -44,32 +44,32 @@ impl LiveSettings {
         settings
     }
 
-    pub(crate) fn current(&self) -> Arc<NodeConfig> {
+    pub fn current(&self) -> Arc<NodeConfig> {
         self.config.borrow().clone()
     }
 
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<NodeConfig>> {
+    pub fn subscribe(&self) -> watch::Receiver<Arc<NodeConfig>> {
         self.config.subscribe()
     }
 
     /// Returns a value that follows the configuration.
-    pub(crate) fn live<T: 'static>(&self, select: fn(&NodeConfig) -> T) -> Live<T> {
+    pub fn live<T: 'static>(&self, select: fn(&NodeConfig) -> T) -> Live<T> {
         let config = self.subscribe();
         Live::new(move || select(&config.borrow()))
     }
 
     /// Returns the only source from which a component may take a retention setting.
-    pub(crate) fn agreed_retention(&self) -> watch::Receiver<AgreedRetention> {
+    pub fn agreed_retention(&self) -> watch::Receiver<AgreedRetention> {
         self.retention.subscribe()
     }
 
     /// Returns a value that follows [`Self::agreed_retention`].
-    pub(crate) fn agreed<T: 'static>(&self, select: fn(&NodeConfig) -> T) -> Live<Option<T>> {
+    pub fn agreed<T: 'static>(&self, select: fn(&NodeConfig) -> T) -> Live<Option<T>> {
         let retention = self.agreed_retention();
         Live::new(move || retention.borrow().as_deref().map(select))
     }
 
-    pub(crate) fn details(&self) -> ConfigurationDetails {
+    pub fn details(&self) -> ConfigurationDetails {
         let mut details = self.details.lock().clone();
         let config = self.current();
         details.is_applying = self
@@ -80,7 +80,7 @@ impl LiveSettings {
         details
     }
 
-    pub(super) fn publish(&self, config: NodeConfig, revision: u64) {
+    pub(crate) fn publish(&self, config: NodeConfig, revision: u64) {
         let mut digests = BTreeMap::new();
         let mut pending_restart = Vec::new();
         for (key, mut value) in config.shared_values() {
@@ -104,12 +104,12 @@ impl LiveSettings {
         details.failed_revision = None;
     }
 
-    pub(super) fn record_failure(&self, revision: u64) {
+    pub(crate) fn record_failure(&self, revision: u64) {
         self.details.lock().failed_revision = Some(revision);
     }
 
     /// Pauses retention for a reason, or lets it run with the current configuration.
-    pub(super) fn set_retention_pause(&self, reason: Option<String>) {
+    pub(crate) fn set_retention_pause(&self, reason: Option<String>) {
         let agreed = reason.is_none().then(|| self.current());
         let is_changed = *self.retention.borrow() != agreed;
         if is_changed {

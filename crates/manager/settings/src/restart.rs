@@ -9,7 +9,7 @@ use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
 use conclave_runtime::{Live, StopReport, Tasks};
 use tokio::sync::watch;
 
-use super::LiveSettings;
+use crate::LiveSettings;
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -17,7 +17,7 @@ type StartFn<T> = Box<dyn Fn(&NodeConfig, &Tasks) -> Result<T> + Send>;
 
 impl LiveSettings {
     /// Starts a component, and replaces it whenever the result of `section` changes. Returns its current handle.
-    pub(crate) fn restart_on_change<S, T>(
+    pub fn restart_on_change<S, T>(
         &self,
         name: &'static str,
         parent: &Tasks,

@@ -7,7 +7,7 @@ use conclave_config::{BackupSection, ClusterValues, ConfigFile, Key};
 use serde_json::Value;
 
 /// The retention settings that a node applies, by key.
-pub(super) type RetentionValues = BTreeMap<String, Value>;
+pub(crate) type RetentionValues = BTreeMap<String, Value>;
 
 fn retention_keys() -> impl Iterator<Item = &'static String> {
     Key::all()
@@ -28,7 +28,7 @@ pub fn node_retention(file: &ConfigFile) -> NodeRetention {
     }
 }
 
-pub(super) fn effective_retention(node: &NodeRetention, cluster: &ClusterValues) -> RetentionValues {
+pub(crate) fn effective_retention(node: &NodeRetention, cluster: &ClusterValues) -> RetentionValues {
     let mut values = node.values.clone();
     for (key, value) in &mut values {
         if let Some(stored) = cluster.get(key).filter(|_| !node.overridden.contains(key)) {
@@ -39,7 +39,7 @@ pub(super) fn effective_retention(node: &NodeRetention, cluster: &ClusterValues)
 }
 
 /// Returns the reason why nothing may be deleted. `others` has each other member's values, if they are known.
-pub(super) fn disagreement<V: PartialEq>(
+pub(crate) fn disagreement<V: PartialEq>(
     own: &BTreeMap<String, V>,
     others: &[(String, Option<BTreeMap<String, V>>)],
 ) -> Option<String> {

@@ -15,7 +15,7 @@ fn is_compared(state: &ClusterState) -> bool {
     state.supports(Feature::DatabaseServer) && state.database().system_id.is_none()
 }
 
-pub(super) fn recorded(state: &ClusterState) -> Result<Option<String>, SettingError> {
+pub(crate) fn recorded(state: &ClusterState) -> Result<Option<String>, SettingError> {
     Ok(state.setting(&DATABASE_SERVER)?.filter(|_| is_compared(state)))
 }
 
@@ -24,12 +24,12 @@ fn reported_by(state: &ClusterState, node: NodeId) -> String {
 }
 
 /// Returns whether a node has yet to report the recorded server, for example after an upgrade.
-pub(super) fn must_report(state: &ClusterState, me: NodeId) -> bool {
+pub(crate) fn must_report(state: &ClusterState, me: NodeId) -> bool {
     is_compared(state) && recorded(state) != Ok(Some(reported_by(state, me)))
 }
 
 /// Returns the servers other than the recorded one that nodes have reported.
-pub(super) fn other_servers(state: &ClusterState) -> BTreeSet<String> {
+pub(crate) fn other_servers(state: &ClusterState) -> BTreeSet<String> {
     let Ok(Some(recorded)) = recorded(state) else {
         return BTreeSet::new();
     };
@@ -40,7 +40,7 @@ pub(super) fn other_servers(state: &ClusterState) -> BTreeSet<String> {
 }
 
 /// Returns the next command of a node that has found the cluster's database on `server`.
-pub(super) fn next_command(state: &ClusterState, me: NodeId, server: &String) -> Result<Option<Command>, SettingError> {
+pub(crate) fn next_command(state: &ClusterState, me: NodeId, server: &String) -> Result<Option<Command>, SettingError> {
     if !is_compared(state) {
         return Ok(None);
     }

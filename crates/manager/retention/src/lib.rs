@@ -13,7 +13,7 @@ use conclave_store::{ExpiringRows, ExpiryCursor, Store, StoreError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::settings::{AgreedRetention, LiveSettings};
+use conclave_settings::{AgreedRetention, LiveSettings};
 
 /// The time for which passes may fail before the status names the task.
 const MAX_AGE: Duration = Duration::from_secs(600);
@@ -35,7 +35,7 @@ struct Retainer {
 }
 
 /// Starts the task, which waits until `schema` is set.
-pub(crate) fn start(settings: &LiveSettings, store: &Store, schema: &watch::Receiver<bool>, tasks: &Tasks) {
+pub fn start(settings: &LiveSettings, store: &Store, schema: &watch::Receiver<bool>, tasks: &Tasks) {
     let config = settings.current();
     let retainer = Retainer {
         agreed: settings.agreed_retention(),

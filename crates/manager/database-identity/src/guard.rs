@@ -15,22 +15,22 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::{ExpectedDatabase, Verdict};
+use crate::{ExpectedDatabase, Verdict};
 
 const UNVERIFIED: &str = "the database's identity has not been verified yet";
 
 /// This node's verdict on the database.
-pub(crate) struct DatabaseGuard {
+pub struct DatabaseGuard {
     consensus: Consensus,
     /// The value is `None` before the first verification, and during an acceptance.
     verdict: watch::Sender<Option<Verdict>>,
     changed_at: Mutex<Instant>,
     /// Whether a connection has contradicted the verdict since the last verification.
-    pub(super) is_contradicted: Arc<AtomicBool>,
+    pub(crate) is_contradicted: Arc<AtomicBool>,
 }
 
 impl DatabaseGuard {
-    pub(crate) fn new(consensus: Consensus) -> Arc<Self> {
+    pub fn new(consensus: Consensus) -> Arc<Self> {
         Arc::new(Self {
             consensus,
             verdict: watch::Sender::new(None),
@@ -39,23 +39,23 @@ impl DatabaseGuard {
         })
     }
 
-    pub(crate) fn problem(&self) -> Option<Problem> {
+    pub fn problem(&self) -> Option<Problem> {
         self.verdict.borrow().as_ref()?.problem()
     }
 
     /// Waits until the database is known to be this cluster's.
-    pub(crate) async fn wait_until_owned(&self) {
+    pub async fn wait_until_owned(&self) {
         let mut verdict = self.verdict.subscribe();
         let owned = verdict.wait_for(|verdict| matches!(verdict, Some(Verdict::Current | Verdict::Outdated)));
         // The channel cannot close, because `self` has its sender.
         drop(owned.await);
     }
 
-    pub(super) fn current_condition(&self) -> Condition {
+    pub(crate) fn current_condition(&self) -> Condition {
         Condition::watch(self.verdict.subscribe(), |verdict| *verdict == Some(Verdict::Current))
     }
 
-    pub(super) fn set_verdict(&self, verdict: Option<Verdict>) {
+    pub(crate) fn set_verdict(&self, verdict: Option<Verdict>) {
         if *self.verdict.borrow() == verdict {
             return;
         }
