@@ -161,6 +161,7 @@ class Cluster:
                     self.is_previous_release,
                     self._new_members(),
                     self.has_stranded_agents,
+                    bool(self.unstarted),
                 )
                 if reason := known_reason(refusal, situations):
                     raise NoEffect(f"`{command_of(arguments)}` was refused, and {reason}")

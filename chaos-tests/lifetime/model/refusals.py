@@ -21,6 +21,8 @@ class Refusal:
     new_members: frozenset[str] = frozenset()
     # An earlier step has left the agents without a known address, and the operator has not reinstalled them yet.
     has_stranded_agents: bool = False
+    # A node has joined, and has never started. It is a member that is down, but has no vote.
+    has_unstarted_member: bool = False
 
     @property
     def named_nodes(self) -> set[str]:
@@ -64,9 +66,10 @@ def _leaves_only_new_members(refusal: Refusal, situation: Situation) -> bool:
     return bool(refusal.removed_nodes & situation.failed) and remaining <= refusal.new_members
 
 
-def _is_not_healthy(_: Refusal, situation: Situation) -> bool:
+def _is_not_healthy(refusal: Refusal, situation: Situation) -> bool:
     topology = situation.topology
-    return bool(situation.faults or topology.lost or topology.drained or topology.is_failover_paused)
+    lacks_node = topology.lost or refusal.has_unstarted_member
+    return bool(situation.faults or lacks_node or topology.drained or topology.is_failover_paused)
 
 
 ONLY_METRIC_HISTORY = "the failed node may have the only metric history"
@@ -91,7 +94,7 @@ REASONS = [
     Reason(
         "it needs every node",
         f"{RESTARTS}|{ROTATIONS}|cluster upgrade|database rebuild|files (scrub|space|status)",
-        lambda _, situation: situation.failed,
+        lambda refusal, situation: situation.failed or refusal.has_unstarted_member,
     ),
     Reason("a drill needs a healthy cluster", "drill", _is_not_healthy),
     Reason("it needs three nodes", f"drill|{RESTARTS}", _has_fewer_members_than(3)),

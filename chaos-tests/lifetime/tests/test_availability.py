@@ -149,6 +149,16 @@ class RefusalTest(ModelTest):
         for arguments in ("files put a b", "cluster set-active node2", "cluster remove node3", "backup create"):
             self.assertIsNone(self.reason(arguments), arguments)
 
+    def test_unstarted_member_explains_only_the_commands_that_need_every_node(self) -> None:
+        self.create()
+        situations = self.model.situations_since(math.inf)
+        for arguments in ("cluster certificates replace-authority", "cluster restart --rolling", "drill cut:node1"):
+            refusal = Refusal(arguments, "node1", "", has_unstarted_member=True)
+            self.assertTrue(known_reason(refusal, situations), arguments)
+        for arguments in ("files put a b", "cluster leave", "cluster set-active node2", "backup create"):
+            refusal = Refusal(arguments, "node1", "", has_unstarted_member=True)
+            self.assertIsNone(known_reason(refusal, situations), arguments)
+
     def test_failed_node_keeps_the_metric_history_only_from_new_members(self) -> None:
         self.create()
         self.begin(Effect.NODE, "3")
