@@ -21,50 +21,41 @@ const LATEST_STEP: SettingFamily<IrreversibleStep> = irreversible_step();
 const QUEUE_PREFIX: &str = "step-";
 const QUEUE_INTERVAL: Duration = Duration::from_secs(2);
 
-macro_rules! step_kinds {
-    ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
-        /// The kind of an irreversible step. A test requires a row in the manual for each kind.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum StepKind {
-            $($(#[$doc])* $variant,)*
-        }
-
-        impl StepKind {
-            pub const ALL: &[Self] = &[$(Self::$variant,)*];
-
-            /// Returns the name that is stored, and that the history shows.
-            pub fn name(self) -> &'static str {
-                match self {
-                    $(Self::$variant => $name,)*
-                }
-            }
-        }
-    };
+/// The kind of an irreversible step. Its name is stored, and a test requires a row in the manual for each name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum StepKind {
+    NodeAdmitted,
+    NodeRemoved,
+    VotersChanged,
+    AddressChanged,
+    ClusterRecovered,
+    ClusterRestored,
+    BackupRestored,
+    /// A node's PostgreSQL data directory was replaced with a copy of the primary's.
+    DatabaseReplaced,
+    /// A node discarded the WAL that had diverged from the primary's.
+    DatabaseRewound,
+    /// A node had acknowledged writes that the primary lacks, and set its data directory aside.
+    DatabaseWritesLost,
+    /// An operator deleted such a directory.
+    LostWritesReleased,
+    /// An operator accepted a database that was restored or moved.
+    DatabaseAccepted,
+    DatabaseUpgraded,
+    BrokerReset,
+    /// A node's InfluxDB continued without damaged files.
+    MetricsLost,
+    RaftStateDiscarded,
 }
 
-step_kinds! {
-    NodeAdmitted = "node_admitted",
-    NodeRemoved = "node_removed",
-    VotersChanged = "voters_changed",
-    AddressChanged = "address_changed",
-    ClusterRecovered = "cluster_recovered",
-    ClusterRestored = "cluster_restored",
-    BackupRestored = "backup_restored",
-    /// A node's PostgreSQL data directory was replaced with a copy of the primary's.
-    DatabaseReplaced = "database_replaced",
-    /// A node discarded the WAL that had diverged from the primary's.
-    DatabaseRewound = "database_rewound",
-    /// A node had acknowledged writes that the primary lacks, and set its data directory aside.
-    DatabaseWritesLost = "database_writes_lost",
-    /// An operator deleted such a directory.
-    LostWritesReleased = "lost_writes_released",
-    /// An operator accepted a database that was restored or moved.
-    DatabaseAccepted = "database_accepted",
-    DatabaseUpgraded = "database_upgraded",
-    BrokerReset = "broker_reset",
-    /// A node's InfluxDB continued without damaged files.
-    MetricsLost = "metrics_lost",
-    RaftStateDiscarded = "raft_state_discarded",
+impl StepKind {
+    pub const ALL: &[Self] = <Self as strum::VariantArray>::VARIANTS;
+
+    /// Returns the name that is stored, and that the history shows.
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
 }
 
 /// An irreversible step, with the evidence that justified it.
