@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::backup::BackupVerification;
 use conclave_cluster_state::settings::{BACKUP_PRUNE_ERROR, BACKUP_VERIFICATION};
-use conclave_filesync::summarize_files;
+use conclave_filesync::FileIntegrity;
 use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock, progress};
 use conclave_status::details::WalArchiveDetails;
@@ -159,17 +159,17 @@ impl Scheduler {
             return Ok(false);
         };
         let copies = self.options.files.copies();
-        let lost = copies.lost_files().await?;
-        if !lost.is_empty() {
-            return Err(incomplete_backup(&backup.manifest, &summarize_files(&lost)));
-        }
+        let intact = match copies.integrity().await? {
+            FileIntegrity::Intact(intact) => intact,
+            FileIntegrity::Lost(lost) => return Err(incomplete_backup(&backup.manifest, &lost)),
+        };
         // A trial restore may have found damage that the target's listing does not show.
         let last_trial = self.options.consensus.state().borrow().backup_verification();
         if last_trial.is_some_and(|trial| !trial.passed) {
             self.verifier = FileVerifier::default();
         }
         self.verifier
-            .verify(repository, &backup.manifest, copies.current_files(), copies)
+            .verify(repository, &backup.manifest, copies.current_files(), copies, intact)
             .await?;
         self.unverified = None;
         Ok(backup.is_scheduled)

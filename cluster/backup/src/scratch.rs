@@ -20,6 +20,7 @@ pub struct ScratchDirectory {
 
 impl ScratchDirectory {
     /// Creates or empties the directory and locks it. Waits while another process holds the lock.
+    #[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
     pub async fn lock(path: &Path, account: &Account) -> Result<Self, BackupError> {
         let lock = loop {
             match try_lock(path).map_err(BackupError::file("lock", path))? {
@@ -49,6 +50,7 @@ impl ScratchDirectory {
     }
 
     /// Removes the directory.
+    #[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
     pub fn remove(self) -> Result<(), BackupError> {
         std::fs::remove_dir_all(&self.path).map_err(BackupError::file("remove", &self.path))
     }

@@ -53,6 +53,7 @@ mod tests {
     use crate::{NodePorts, Proposal, RequestId};
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "the test has no history")]
     fn only_a_later_revision_moves_a_node() {
         let mut state = ClusterState::default();
         let at = jiff::Timestamp::UNIX_EPOCH;

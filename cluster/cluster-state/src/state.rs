@@ -260,6 +260,7 @@ impl ClusterState {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "this applies a committed command")]
     fn put_setting(&mut self, index: u64, key: String, value: serde_json::Value) {
         match NodeMove::from_setting(&key, &value) {
             Some(next) => self.move_node(index, &next),

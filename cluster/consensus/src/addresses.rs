@@ -39,6 +39,7 @@ fn pending_moves(book: &AddressBook, state: &ClusterState) -> Vec<NodeMove> {
 }
 
 /// Returns the state as it will be once the moves in the address book are committed.
+#[expect(clippy::disallowed_methods, reason = "this is part of the step `AddressChanged`")]
 pub(crate) fn with_pending_moves(book: &AddressBook, state: &ClusterState, index: u64) -> ClusterState {
     let mut moved = state.clone();
     for next in pending_moves(book, state) {
@@ -147,6 +148,7 @@ async fn propose(identity: &NodeIdentity, state: &ClusterState, next: &NodeMove,
 /// # Errors
 /// Fails without changing anything if a name is unknown, two nodes would share an address, this node would not be at
 /// `own_address`, or a node that moves is still running.
+#[expect(clippy::disallowed_methods, reason = "this is part of the step `AddressChanged`")]
 pub async fn set_addresses(
     data_dir: &Path,
     own_address: &str,

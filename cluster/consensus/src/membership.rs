@@ -278,6 +278,7 @@ impl Reconciler {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "this is part of the step `VotersChanged`")]
     async fn apply_step(&self, step: Step) -> Result<(), StepError> {
         let changed = match step {
             Step::AddLearner(id) => {

@@ -261,6 +261,7 @@ impl StoppedNode {
         Ok(recovered)
     }
 
+    #[expect(clippy::disallowed_methods, reason = "this is part of the step `ClusterRecovered`")]
     fn remove_other_nodes(&mut self, peer_address: &str) -> Result<RecoveredCluster, ConsensusError> {
         let removed_nodes = self.other_nodes();
         let index = self.index();
@@ -289,6 +290,7 @@ impl StoppedNode {
 ///
 /// # Errors
 /// Fails if the node already belongs to a cluster, or the files cannot be written.
+#[expect(clippy::disallowed_methods, reason = "this is part of the step `ClusterRestored`")]
 pub async fn restore(
     data_dir: &Path,
     node_name: &str,

@@ -61,6 +61,7 @@ pub fn known_members(data_dir: &Path, identity: &NodeIdentity) -> BTreeMap<u64, 
 
 /// Moves the corrupt Raft directory to quarantine, if that is safe, and returns its new path. The node must not be
 /// serving its peers during the call.
+#[expect(clippy::disallowed_methods, reason = "this is part of the step `RaftStateDiscarded`")]
 pub(crate) async fn quarantine_raft_dir(
     data_dir: &Path,
     identity: &NodeIdentity,

@@ -41,7 +41,7 @@ mod watch;
 
 pub use chunk::zero_chunk;
 pub use conclave_cluster_state::files::{ContentHash, Entry, Expected, FileEntry, FilePath, Modified, PreviousVersion};
-pub use copies::{CheckMode, ChunkSource, CopyCheck, TreeCheck, summarize_files};
+pub use copies::{CheckMode, ChunkSource, CopyCheck, FileIntegrity, IntactCopies, TreeCheck, summarize_files};
 pub use directory_restore::{DirectoryRestore, RestorePoint};
 pub use error::{FileSyncError, parse_path, run_blocking};
 pub use export::{StoppedChunkStore, chunk_hash, listed_chunks, split_content};

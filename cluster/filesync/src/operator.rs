@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::chunk::hash_of;
 use crate::copies::{CheckMode, ChunkSource, summarize_files};
+use crate::copies::{FileIntegrity, IntactCopies};
 use crate::handle::{FileSync, Listing};
 use crate::space::is_retained;
 use crate::status::{FilesDetails, ScrubReport};
@@ -417,19 +418,19 @@ impl FilesClient {
         self.call(BULK_TIMEOUT, client.space(request)).await
     }
 
-    /// Makes the node check and repair all files. Returns a summary of those that have no intact copy, if there are
-    /// any. A node of version 0.4 cannot check, and reports none.
+    /// Makes the node check and repair all files. A node of version 0.4 cannot check, and reports no loss.
     ///
     /// # Errors
     /// [`FileSyncError::Remote`] with the node's error message.
-    pub async fn lost_files(&self) -> Result<Option<String>, FileSyncError> {
+    pub async fn integrity(&self) -> Result<FileIntegrity, FileSyncError> {
+        let intact = FileIntegrity::Intact(IntactCopies(()));
         let mut client = self.client.clone();
         let request = client.check(proto::CheckRequest {
             scope: proto::CheckScope::Cluster.into(),
         });
         let reply = match tokio::time::timeout(BULK_TIMEOUT, request).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => return Ok(None),
+            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => return Ok(intact),
             Ok(Err(status)) => return Err(status_to_error(&status)),
             Err(_) => {
                 return Err(FileSyncError::Remote(
@@ -437,7 +438,10 @@ impl FilesClient {
                 ));
             }
         };
-        Ok((reply.damaged > 0).then_some(reply.summary))
+        if reply.damaged > 0 {
+            return Ok(FileIntegrity::Lost(reply.summary));
+        }
+        Ok(intact)
     }
 
     /// Returns the children of a directory, or the single entry at any other path.

@@ -109,6 +109,7 @@ impl LostWrites {
     ///
     /// # Errors
     /// Fails if the directory does not exist or cannot be removed.
+    #[expect(clippy::disallowed_methods, reason = "this is part of the step `LostWritesReleased`")]
     pub async fn release(&self, name: &str) -> Result<(), DatabaseError> {
         let programs = self.programs(name, Credential::default())?;
         programs.stop(ShutdownMode::Immediate, STOP_TIMEOUT).await?;

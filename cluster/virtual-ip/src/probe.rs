@@ -99,6 +99,7 @@ pub(crate) async fn request(
     result.map_err(io::Error::from)?
 }
 
+#[expect(clippy::disallowed_methods, reason = "the probe connects as a user's client does")]
 async fn connect(socket: SocketAddr) -> Result<TcpStream, ProbeError> {
     let stream = TcpStream::connect(socket).await?;
     if stream.local_addr()?.ip() == socket.ip() {

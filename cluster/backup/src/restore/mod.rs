@@ -127,6 +127,7 @@ pub fn check_space(directory: &Path, needed: u64, purpose: &'static str) -> Resu
 }
 
 /// Removes the leftovers of an earlier restore.
+#[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
 pub fn clear(work: &Path) -> Result<(), BackupError> {
     match std::fs::remove_dir_all(work) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(BackupError::file("remove", work)(error)),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use conclave_cluster_state::database::Lsn;
 use conclave_cluster_state::files::{ContentHash, FileEntry, FilePath};
 use conclave_consensus::Consensus;
-use conclave_filesync::{ChunkSource, FileSyncError, summarize_files};
+use conclave_filesync::{ChunkSource, FileSyncError, IntactCopies, summarize_files};
 use conclave_runtime::clock;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -33,12 +33,14 @@ impl FileVerifier {
     ///
     /// # Errors
     /// Fails if the target cannot be read or repaired, or if the cluster lacks a damaged chunk too.
+    #[expect(clippy::disallowed_methods, reason = "all chunks have been read back")]
     pub async fn verify(
         &mut self,
         repository: &BackupRepository,
         backup: &Manifest,
         files: Vec<(FilePath, FileEntry)>,
         cluster: &dyn ChunkSource,
+        _cluster_is_intact: IntactCopies,
     ) -> Result<(), BackupError> {
         let read_back = ReadBack {
             repository,

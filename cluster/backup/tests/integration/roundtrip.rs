@@ -372,6 +372,7 @@ async fn assert_backup_fails_with_external_tablespace(
 /// A second cluster has read-only access until it takes over the repository. A newer version's backup is listed as
 /// unusable and only blocks pruning.
 #[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
 async fn repository_is_owned_by_one_cluster() {
     let dir = temp_dir();
     let (postgres, repository, target) = start_with_target(dir.path()).await;

@@ -210,6 +210,7 @@ async fn database_is_restored_from_seaweedfs() {
 }
 
 /// Forwards connections to a port, and limits their uploads to 1 Mbit/s.
+#[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
 async fn start_slow_link(port: u16, tasks: &Tasks) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());

@@ -101,6 +101,7 @@ struct Mock {
 }
 
 impl Mock {
+    #[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
     async fn start() -> Self {
         conclave_net::install_crypto_provider();
         let role = r#"{"AccessKeyId": "ROLEKEY", "SecretAccessKey": "s", "Token": "role token",

@@ -49,6 +49,7 @@ async fn wait_for_state(consensus: &Consensus, condition: impl Fn(&conclave_clus
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::disallowed_methods, reason = "the test has no history")]
 async fn database_can_be_restored_before_first_start() {
     conclave_net::install_crypto_provider();
     let dir = tempfile::tempdir().unwrap();

@@ -66,6 +66,7 @@ impl Probe {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the server is outside the cluster")]
     async fn probe_tcp(&self, address: &str) -> (CheckStatus, String) {
         // As in Go, an address without a host means this machine.
         let host = if address.starts_with(':') { "localhost" } else { "" };

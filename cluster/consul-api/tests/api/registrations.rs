@@ -21,6 +21,7 @@ async fn wait_for_instances(client: &Client, name: &str, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
 async fn services_that_consul_discovers_are_discovered() {
     let cluster = Cluster::single_node().await;
     let client = cluster.client();

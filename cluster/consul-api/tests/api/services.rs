@@ -184,6 +184,7 @@ async fn unrenewed_ttl_check_expires_and_invalidates_sessions() {
 }
 
 /// Starts an HTTP server that responds to every request with the current value of `status`. Returns its port.
+#[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
 async fn start_status_server(status: std::sync::Arc<std::sync::atomic::AtomicU16>) -> u16 {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -461,6 +462,7 @@ async fn critical_services_are_deregistered_after_leader_change() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
 async fn http_checks_do_not_show_the_credentials_in_their_url() {
     let cluster = Cluster::single_node().await;
     let client = cluster.client();

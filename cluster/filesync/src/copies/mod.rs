@@ -26,6 +26,18 @@ use crate::{FileSyncError, PACKS_DIR};
 use repair::Gaps;
 pub(crate) use repair::Repair;
 
+/// The result of checking and repairing all current files of a cluster.
+#[derive(Debug)]
+pub enum FileIntegrity {
+    Intact(IntactCopies),
+    /// A summary of the files that have no intact copy.
+    Lost(String),
+}
+
+/// Proves that a check has found an intact copy of every current file. Only this crate can create it.
+#[derive(Debug)]
+pub struct IntactCopies(pub(crate) ());
+
 /// A place that may have copies of chunks.
 #[tonic::async_trait]
 pub trait ChunkSource: Send + Sync {
@@ -176,6 +188,18 @@ impl CopyCheck {
     /// Fails if the database is unavailable, or if a repair cannot be stored.
     pub async fn lost_files(&self) -> Result<Vec<String>, FileSyncError> {
         Ok(self.check_cluster().await?.files)
+    }
+
+    /// Like [`Self::lost_files`], for a step that needs the proof.
+    ///
+    /// # Errors
+    /// The same as [`Self::lost_files`].
+    pub async fn integrity(&self) -> Result<FileIntegrity, FileSyncError> {
+        let lost = self.lost_files().await?;
+        if lost.is_empty() {
+            return Ok(FileIntegrity::Intact(IntactCopies(())));
+        }
+        Ok(FileIntegrity::Lost(summarize_files(&lost)))
     }
 
     /// Checks this node. If damage remains, the peers try their resource directories and working copies.

@@ -97,6 +97,7 @@ fn os(bytes: &[u8]) -> &OsStr {
 
 impl Disk {
     /// Opens the tree and removes any staged entries left over from the previous run.
+    #[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
     pub(crate) fn open(path: &Path, quarantine: PathBuf) -> Result<Self, FileSyncError> {
         let staging = path.join(STAGING);
         match std::fs::remove_dir_all(&staging) {

@@ -83,6 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
     fn replaced_resource_dir_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let root = Root::new(dir.path().join("resources"), dir.path());

@@ -54,6 +54,7 @@ fn create_edge_case_tree(dir: &Path) {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
 fn edge_case_files_replicate_to_all_nodes() {
     let cluster = Cluster::with_nodes(3);
     let source = cluster.dir.path().join("source");
@@ -356,6 +357,7 @@ fn large_file_torn_by_machine_crash_is_rewritten() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
 fn reverted_node_publishes_no_stale_files_and_fetches_the_lost_ones() {
     let mut cluster = Cluster::with_nodes(3);
     for name in ["edited", "removed", "missing"] {
@@ -412,6 +414,7 @@ fn restarted_node_does_not_resurrect_a_removed_file() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
 fn lost_store_is_refetched_and_lost_tree_is_not_replicated_as_deletion() {
     let mut cluster = Cluster::with_nodes(3);
     let large = random_bytes(20 << 20, 3);
@@ -718,6 +721,7 @@ fn local_edit_stays_in_place_while_it_is_published() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
 fn removed_editable_dir_is_recreated_and_watched() {
     let cluster = Cluster::with_nodes(1);
     cluster.wait_until_converged();

@@ -134,6 +134,7 @@ impl Programs {
 
     /// Replaces the data directory with a complete staging directory, and keeps the old one under the name `kept`. An
     /// earlier directory of that name is deleted only if there is a newer one to keep.
+    #[expect(clippy::disallowed_methods, reason = "this is part of the step `DatabaseReplaced`")]
     pub(crate) fn swap_data_dir(&self, staging: &Path, kept: &str) -> Result<(), DatabaseError> {
         let data = &self.layout.data;
         let old = self.layout.base.join(kept);
@@ -151,6 +152,7 @@ impl Programs {
             .map_err(DatabaseError::file("sync", base))
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
     pub(crate) fn reset_staging_dir(&self, name: &str) -> Result<std::path::PathBuf, DatabaseError> {
         let staging = self.layout.base.join(name);
         if staging.exists() {

@@ -29,6 +29,7 @@ pub(super) fn check_room(data: &Path, source: &CopySource) -> Result<(), Databas
 
 /// Copies the segments with the WAL from `from` to `end` into a directory, which replaces the one of an earlier rewind.
 /// Returns the directory's name.
+#[expect(clippy::disallowed_methods, reason = "this is part of the step `DatabaseRewound`")]
 pub(super) fn keep_wal(
     layout: &Layout,
     size: SegmentSize,

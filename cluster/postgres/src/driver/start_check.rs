@@ -14,6 +14,7 @@ const SUBDIRECTORIES: [&str; 2] = ["pg_notify", "pg_dynshmem"];
 
 impl Programs {
     /// Lets PostgreSQL load the server's settings and allocate its memory in an empty directory, as `initdb` does.
+    #[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
     pub(super) async fn start_without_data(&self) -> Result<(), DatabaseError> {
         let is_installed = |version: &u32| self.layout.installed.bin_dir(*version).is_ok();
         // No settings could start data of an unknown version.

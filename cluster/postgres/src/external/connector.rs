@@ -240,6 +240,7 @@ impl ExternalOptions {
         ExternalConnector::trusting_file(file, name).await.map(Some)
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the server is outside the cluster")]
     async fn dial(&self, tls: Option<ExternalConnector>) -> Result<Box<dyn Stream>, ExternalError> {
         let failed = |error| ExternalError::Io {
             address: self.address(),

@@ -51,6 +51,7 @@ fn take_image(dir: &Path) -> PathBuf {
     image
 }
 
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
 fn revert(dir: &Path, image: &Path) {
     std::fs::remove_dir_all(dir).unwrap();
     std::fs::rename(image, dir).unwrap();

@@ -48,6 +48,7 @@ impl Job for UnpackJob {
 ///
 /// # Errors
 /// See [`ArchiveError`]. After an error, `into` does not exist.
+#[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
 pub fn unpack(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKind, ArchiveError> {
     let job = UnpackJob {
         archive: archive.to_owned(),

@@ -25,6 +25,7 @@ pub trait Listener {
 impl Listener for TcpListener {
     type Connection = (TcpStream, SocketAddr);
 
+    #[expect(clippy::disallowed_methods, reason = "this is the shared implementation")]
     async fn accept_once(&self) -> io::Result<Self::Connection> {
         let (stream, from) = self.accept().await?;
         configure_accepted(&stream)?;
@@ -36,6 +37,7 @@ impl Listener for TcpListener {
 impl Listener for UnixListener {
     type Connection = UnixStream;
 
+    #[expect(clippy::disallowed_methods, reason = "this is the shared implementation")]
     async fn accept_once(&self) -> io::Result<UnixStream> {
         let (stream, _) = self.accept().await?;
         Ok(stream)

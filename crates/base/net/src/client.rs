@@ -133,6 +133,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Runtime
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "this is the shared implementation")]
 fn channel(
     runtime: &Handle,
     connector: TlsDialer,

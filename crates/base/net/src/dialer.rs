@@ -115,6 +115,7 @@ impl Dialer {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "this is the shared implementation")]
     async fn connect_to(&self, address: SocketAddr) -> io::Result<TcpStream> {
         let socket = match address {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,

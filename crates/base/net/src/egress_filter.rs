@@ -69,6 +69,7 @@ impl EgressFilter {
     }
 
     /// Checks a name that a proxy will resolve.
+    #[expect(clippy::disallowed_methods, reason = "the server is outside the cluster")]
     pub(crate) async fn check_name(&self, name: &str) -> io::Result<()> {
         if self.rules.is_none() {
             return Ok(());
@@ -92,6 +93,7 @@ impl tower::Service<Name> for EgressFilter {
         Poll::Ready(Ok(()))
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the server is outside the cluster")]
     fn call(&mut self, name: Name) -> Self::Future {
         let egress_filter = self.clone();
         Box::pin(async move {

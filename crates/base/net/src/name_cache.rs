@@ -56,6 +56,7 @@ pub async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
 ///
 /// # Errors
 /// Fails if the name is unknown, or the name server does not respond.
+#[expect(clippy::disallowed_methods, reason = "this is the shared implementation")]
 pub fn resolve_uncached(host: &str) -> io::Result<Vec<IpAddr>> {
     let addresses = (host, 0).to_socket_addrs()?;
     Ok(addresses.map(|address| address.ip()).collect())

@@ -88,6 +88,7 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
+    #[expect(clippy::disallowed_methods, reason = "the server is outside the cluster")]
     fn tcp(&self, egress_filter: EgressFilter) -> HttpConnector<EgressFilter> {
         let mut tcp = HttpConnector::new_with_resolver(egress_filter);
         tcp.enforce_http(false);
@@ -209,6 +210,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Sends a request through a proxy that rejects it. Returns the head that the proxy has received.
+    #[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
     async fn received_by_proxy(url: &str) -> String {
         crate::install_crypto_provider();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -54,6 +54,10 @@ async fn with_timeout<T>(
 }
 
 /// Connects with the name cache and the TCP options that all connections to nodes use.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the socket gets the shared name cache and options"
+)]
 async fn connect(uri: AMQPUri, properties: ConnectionProperties, tls: OwnedTLSConfig) -> lapin::Result<Connection> {
     let port = uri.authority.port;
     let resolved = conclave_net::resolve(&uri.authority.host).await?;

@@ -12,6 +12,7 @@ const ZEROED_SECTOR: [u8; 512] = [0; 512];
 ///
 /// InfluxDB 1.6 does not sync these files, so a power cut can zero them. The server then deadlocks during its start,
 /// and logs nothing.
+#[expect(clippy::disallowed_methods, reason = "the server rebuilds the index")]
 pub(crate) fn remove_damaged_indexes(server_dir: &Path) -> io::Result<()> {
     for database in entries(&server_dir.join("data"))? {
         let index = database.join("_series");

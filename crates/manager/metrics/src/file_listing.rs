@@ -162,6 +162,7 @@ mod tests {
         dir
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
     fn is_loss(removed: &[&str], written: &[(&str, &str)]) -> bool {
         let dir = create_shard();
         let earlier = FileListing::read(dir.path()).unwrap();

@@ -154,6 +154,7 @@ fn parse_arg(arg: String, prefix: &str) -> Result<Value, CommandError> {
 }
 
 /// Sends one HTTP POST request and closes the connection.
+#[expect(clippy::disallowed_methods, reason = "the connection stays on this machine")]
 fn post(url: &str, body: &str, timeout: Duration) -> Result<Value, CommandError> {
     let (host, path) = match url
         .strip_prefix("http://")

@@ -261,6 +261,10 @@ impl Directories {
 
     /// Renames a directory immediately and deletes it in the background. Anything that remains is deleted at the next
     /// startup.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the directory is a working copy, not a replica"
+    )]
     fn discard(&self, area: Area, name: &DirectoryName) -> io::Result<()> {
         let trash_path = self
             .root

@@ -217,6 +217,7 @@ impl ExecutionEnvironment {
 }
 
 /// Creates the directories for commands and scripts. Operations may enter them, but not list or change them.
+#[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
 fn create_dirs(work_dir: &Path, is_in_use: bool) -> std::io::Result<()> {
     let scripts = work_dir.join("scripts");
     // A worker that was killed leaves files here.

@@ -56,6 +56,7 @@ impl Proxy {
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "the connection stays on this machine")]
 async fn run_server(listener: tokio::net::TcpListener, router: axum::Router, shutdown: Shutdown) {
     let server = axum::serve(listener, router).into_future();
     // The shutdown is not graceful, because an idle connection from a background process must not delay the operation.

@@ -278,6 +278,7 @@ impl EnvironmentStore {
 
     /// Removes the directories that no symlink points to, except those that this process is building. This function
     /// blocks.
+    #[expect(clippy::disallowed_methods, reason = "no environment uses these unpacked wheels")]
     pub(crate) fn remove_unlinked(&self) -> std::io::Result<()> {
         // A build publishes its link before it closes its draft. Reading the links last therefore finds every
         // environment that finished in between.
@@ -315,6 +316,7 @@ impl EnvironmentStore {
 }
 
 impl Drop for Draft {
+    #[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
     fn drop(&mut self) {
         // Any remaining files have no symlink, so the next cleanup removes them.
         let _left_over = remove_tree(&self.work);

@@ -185,6 +185,7 @@ fn read_bundle(root: &Path, work: &Path) -> Result<Vec<UploadedPlugin>, UploadEr
     pairs.iter().enumerate().map(read).collect()
 }
 
+#[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
 fn read_plugin(
     wagon: &Path,
     yamls: &[PathBuf],

@@ -69,6 +69,7 @@ fn remove_older(dir: &Path, cutoff: Timestamp) -> io::Result<()> {
     Ok(())
 }
 
+#[expect(clippy::disallowed_methods, reason = "the configured retention has expired")]
 fn remove_if_older(path: &Path, cutoff: Timestamp) -> io::Result<()> {
     // The move into quarantine has set this time, but not the time of the last modification.
     if path.symlink_metadata()?.ctime() < cutoff.as_second() {

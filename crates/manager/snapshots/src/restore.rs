@@ -142,6 +142,10 @@ impl Inner {
     }
 
     /// Replaces the resource files with those of the snapshot. This is idempotent.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "`SnapshotTrees::open` has checked the contents"
+    )]
     async fn restore_files(&self, job: &SnapshotJob, from: &Path, details: FileDetails) -> Result<(), SnapshotError> {
         let tree = |root: &str| -> Result<(Vec<u8>, PathBuf, Expected), SnapshotError> {
             let dir = from.join(root);

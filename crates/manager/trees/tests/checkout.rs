@@ -223,6 +223,7 @@ impl<'a> Copy<'a> {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
 fn modes_links_times_and_deletions_reach_another_node() {
     let store = Memory::default();
     let mut a = Copy::new(&store, "a");
@@ -302,6 +303,7 @@ fn concurrent_changes_merge_and_a_conflict_keeps_both_versions() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
 fn deleting_a_directory_keeps_and_reports_what_another_writer_put_there() {
     let store = Memory::default();
     let mut a = Copy::new(&store, "a");
@@ -339,6 +341,7 @@ fn a_replaced_writer_commits_nothing_and_its_changes_are_moved_away() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
 fn files_that_a_limited_commit_omits_are_named_and_kept() {
     let store = Memory::default();
     let mut copy = Copy::new(&store, "a");
@@ -473,6 +476,7 @@ fn equal_contents_are_stored_once() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
 fn only_a_copy_without_local_data_is_evicted() {
     let store = Memory::default();
     let mut copy = Copy::new(&store, "a");
@@ -621,6 +625,7 @@ fn a_moved_copy_revives_no_file_and_moves_unexplained_ones_aside() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
 fn a_lost_directory_is_restored_instead_of_deleted() {
     let store = Memory::default();
     let mut copy = Copy::new(&store, "a");
@@ -745,6 +750,7 @@ fn a_large_copy_that_is_watched_misses_no_change() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
 fn random_concurrent_changes_converge() {
     let store = Memory::default();
     let mut copies = [Copy::new(&store, "a"), Copy::new(&store, "b")];

@@ -335,6 +335,10 @@ impl Deployment {
     }
 
     /// Deletes the local directories, unless they are in use or hold something that exists only here.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "`is_stored_intact` has checked the stored copy"
+    )]
     pub(crate) async fn evict(self: &Arc<Self>) -> Result<bool> {
         self.locked(|deployment, checkout| {
             let Self {

@@ -60,6 +60,7 @@ impl Salvage {
 
     /// Writes the directories into the empty directory `destination`. Returns the paths of the files that were left
     /// out because their contents are gone. This function blocks.
+    #[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
     pub fn extract(&self, head: &DirectoryHead, destination: &Path) -> Result<Vec<String>> {
         let mut entries = decode_tree(&head.tree)?.entries(self)?;
         let mut missing = Vec::new();

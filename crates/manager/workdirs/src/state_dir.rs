@@ -150,6 +150,10 @@ impl StateDir {
         ignore_missing(std::fs::remove_file(self.0.join(UNCOMMITTED)))
     }
 
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the directory is a working copy, not a replica"
+    )]
     pub(crate) fn remove(&self) -> io::Result<()> {
         ignore_missing(std::fs::remove_dir_all(&self.0))
     }

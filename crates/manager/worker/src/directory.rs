@@ -36,6 +36,7 @@ pub fn worker_processes(data_dir: &Path) -> Vec<Process> {
 ///
 /// # Errors
 /// Returns an error if a file system operation fails.
+#[expect(clippy::disallowed_methods, reason = "a worker's spool is not a replica")]
 pub fn discard_results(data_dir: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(data_dir.join(ROOT)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -322,6 +322,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
     fn diagnostics_show_source_line_and_suggestion() {
         let dir = std::env::temp_dir().join(format!("conclave-validate-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();

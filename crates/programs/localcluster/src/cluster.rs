@@ -401,6 +401,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// If a process does not exit or the directory cannot be deleted.
+    #[expect(clippy::disallowed_methods, reason = "this deletes a whole trial cluster on request")]
     pub async fn down(&self, wipe: bool, progress: &dyn Progress) -> Result<(), UpError> {
         let stops = (1..=self.metadata.nodes).map(|number| async move {
             if let Some(manager) = self.manager(number) {

@@ -139,6 +139,7 @@ impl LocalCluster {
     }
 
     /// Waits until a node accepts connections from its peers and from the command line.
+    #[expect(clippy::disallowed_methods, reason = "the connection stays on this machine")]
     pub(crate) async fn wait_listening(&self, number: u8) -> Result<(), UpError> {
         let address = SocketAddr::new(self.layout().node(number).address, PEER_PORT);
         let probe = || async move {

@@ -240,6 +240,7 @@ fn can_enter(account: &Account, dir: &Path) -> bool {
 }
 /// Removes the temporary files that a killed manager left in a directory. The entries are listed now and removed in the
 /// background, so files created later are kept.
+#[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
 pub(crate) fn remove_leftovers(dir: &Path, tasks: &Tasks) -> Result<()> {
     let leftovers = std::fs::read_dir(dir).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
     let leftovers = leftovers.with_context(|| format!("list {}", dir.display()))?;

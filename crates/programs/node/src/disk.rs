@@ -335,6 +335,7 @@ fn check(dir: &Path, previous: Option<DiskSpace>) -> Option<DiskSpace> {
     Some(space)
 }
 
+#[expect(clippy::disallowed_methods, reason = "the reserve has only empty files")]
 fn update_inode_reserve(dir: &Path, inodes: Inodes) -> io::Result<()> {
     let file = |number: u64| dir.join(number.to_string());
     let has_ample_inodes = inodes.free > inodes.reserved() * 3 + RESERVE_INODES * 2;

@@ -23,6 +23,7 @@ pub(crate) async fn listen(key: &str, address: SocketAddr) -> Option<TcpListener
 }
 
 /// Serves InfluxDB's routes, without TLS.
+#[expect(clippy::disallowed_methods, reason = "the connection stays on this machine")]
 pub(crate) async fn metrics(address: SocketAddr, routes: Router, shutdown: Shutdown) {
     let Some(listener) = listen("ports.metrics", address).await else {
         return;
@@ -65,6 +66,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
     async fn probe_port_is_open_while_log_pipeline_is_healthy() {
         let address = std::net::TcpListener::bind("127.0.0.99:0")
             .unwrap()

@@ -103,6 +103,7 @@ impl Database for ManagedDatabase {
         Ok(())
     }
 
+    #[expect(clippy::disallowed_methods, reason = "this is part of the step `BackupRestored`")]
     fn block_start(config: &NodeConfig) -> Result<()> {
         Ok(open_database(config)?.begin_replacing()?)
     }
@@ -179,6 +180,7 @@ impl Database for ManagedDatabase {
         })
     }
 
+    #[expect(clippy::disallowed_methods, reason = "this is part of the step `BackupRestored`")]
     async fn commit(
         self,
         config: &NodeConfig,

@@ -24,6 +24,7 @@ impl TestServer {
     /// # Panics
     /// If the program cannot be started, exits or does not listen.
     #[must_use]
+    #[expect(clippy::disallowed_methods, reason = "the connection stays on this machine")]
     pub fn listening(command: &mut Command, port: u16) -> Self {
         let mut server = Self::spawn(command);
         wait_until(&format!("the start of {command:?}"), || {

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use super::{connect, identity, options, start_external, wait_for_status};
 
 /// Forwards connections to a port. Whenever that port is set, the existing connections stay open but go silent.
+#[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
 async fn forward(listener: TcpListener, target: watch::Receiver<u16>, tasks: Tasks) {
     let shutdown = tasks.shutdown();
     while let Some(accepted) = shutdown.run_until(listener.accept()).await {

@@ -17,6 +17,7 @@ async fn get(address: SocketAddr, trusted: &CertificateAuthority) -> Result<(), 
 }
 
 #[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
 async fn an_untrusted_certificate_differs_from_an_unreachable_server() {
     let authority = CertificateAuthority::create("c1").unwrap();
     let socket = TcpSocket::new_v4().unwrap();

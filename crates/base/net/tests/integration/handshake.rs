@@ -344,6 +344,7 @@ async fn connection_limit_applies_per_address_and_exempts_peers() {
 }
 
 #[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
 async fn handshake_times_out_after_30_seconds() {
     let tasks = Tasks::new("test");
     let authority = CertificateAuthority::create("c1").unwrap();
@@ -385,6 +386,7 @@ fn client_hello(version: [u8; 2]) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
 async fn tls_versions_below_1_2_are_rejected() {
     const ALERT_RECORD: u8 = 21;
     const HANDSHAKE_RECORD: u8 = 22;

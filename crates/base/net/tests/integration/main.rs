@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-mod call_sites;
 mod connect_errors;
 mod early_rejection;
 mod handshake;

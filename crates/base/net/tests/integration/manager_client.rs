@@ -29,6 +29,7 @@ struct Managers {
 
 impl Managers {
     /// Starts two managers. One without a router reserves its port and refuses connections.
+    #[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
     fn start(routers: [Option<Router>; 2]) -> Self {
         let authority = CertificateAuthority::create("c1").unwrap();
         let authority = authority.with_extra_names([HOSTS[1].parse().unwrap()]);

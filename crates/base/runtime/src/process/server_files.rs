@@ -85,6 +85,7 @@ impl ServerFiles {
         *self.verdict.lock() = Verdict::Trusted;
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
     pub fn record_trial(&self, has_passed: bool) -> io::Result<()> {
         *self.verdict.lock() = Verdict::after_trial(has_passed);
         remove_tree(&self.dir.join(TRIAL_DIR))
@@ -95,6 +96,7 @@ impl ServerFiles {
         self.prepare_with(free_bytes(&self.dir)?)
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
     fn prepare_with(&self, free_bytes: u64) -> io::Result<Preparation> {
         // A manager that is killed during a trial leaves this directory behind.
         let trial_dir = self.dir.join(TRIAL_DIR);
@@ -120,6 +122,7 @@ impl ServerFiles {
 
     /// Moves all files into a subdirectory, where they replace those of an earlier call. The directory itself stays,
     /// because it may be a mount point.
+    #[expect(clippy::disallowed_methods, reason = "the caller has recorded the step")]
     pub fn set_aside(&self) -> io::Result<()> {
         let damaged_dir = self.dir.join(DAMAGED_DIR);
         remove_tree(&damaged_dir)?;

@@ -61,6 +61,7 @@ impl Layout {
     /// Records which RabbitMQ installation uses the data, and deletes the data if a different one wrote it. The broker
     /// is not used for durable storage, so it can start empty. Any version can therefore follow any other, and no
     /// feature flags have to be enabled first.
+    #[expect(clippy::disallowed_methods, reason = "this is part of the step `BrokerReset`")]
     pub(crate) fn switch_installation(&self, home: &Path) -> Result<(), MessagingError> {
         let previous = self.written_by();
         if previous.as_deref() == Some(home) {

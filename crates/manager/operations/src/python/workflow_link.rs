@@ -116,6 +116,7 @@ impl Link {
     }
 
     /// Accepts connections until a client sends the correct secret.
+    #[expect(clippy::disallowed_methods, reason = "the connection stays on this machine")]
     pub(super) async fn accept(self) -> Lines {
         loop {
             let Ok((stream, _)) = self.listener.accept().await else {

@@ -149,6 +149,7 @@ impl Supervisor {
         })
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
     fn serve(mut self) -> io::Result<()> {
         while let Some(request) = self.read_request()? {
             let SupervisorRequest::Run(spec) = request else {

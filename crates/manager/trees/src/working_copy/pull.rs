@@ -267,6 +267,7 @@ impl WorkingCopy {
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
 fn remove_tree(path: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

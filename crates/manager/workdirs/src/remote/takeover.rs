@@ -71,6 +71,7 @@ impl WorkerTurn {
 }
 
 /// Keeps an earlier copy of the same state, because it includes the commits that were made from it.
+#[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
 fn copy_state(state_dir: &Path) -> io::Result<()> {
     let mut files = children(state_dir)?;
     files.retain(|path| path.is_file());

@@ -124,6 +124,7 @@ pub(super) fn assemble(
 }
 
 impl ObjectStore for Storage {
+    #[expect(clippy::disallowed_methods, reason = "`not_reusable` checks the known objects")]
     fn reserve(&self, hashes: &[ContentHash]) -> Result<Vec<ContentHash>> {
         let keys = keys(hashes);
         let known = self.query(|| self.store.objects_reserve(&keys))?;

@@ -148,6 +148,7 @@ impl Environments for ManagerEnvironments {
 ///
 /// # Errors
 /// Returns an error if the manager cannot be reached. Other errors are reported to the manager.
+#[expect(clippy::disallowed_methods, reason = "a worker's spool is not a replica")]
 pub async fn run<C: DeserializeOwned, E: Display>(setup: impl FnOnce(C) -> Result<Setup, E>) -> io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     // At the end of a shutdown, systemd sends both signals.

@@ -20,6 +20,7 @@ use crate::{TaskInfo, TaskServices};
 const WORKFLOW_QUEUE_CAPACITY: usize = 256;
 
 impl Worker {
+    #[expect(clippy::disallowed_methods, reason = "the connection stays on this machine")]
     pub(super) async fn accept(self: Arc<Self>, listener: UnixListener) {
         let shutdown = self.tasks.shutdown();
         let mut busy = self.busy.subscribe();

@@ -39,6 +39,7 @@ pub(super) fn write(path: &Path, result: &SpooledResult, work_dir: &Path) -> io:
 }
 
 /// Moves the results of exited workers into `own`, and removes their directories.
+#[expect(clippy::disallowed_methods, reason = "a worker's spool is not a replica")]
 pub(super) fn take_over(data_dir: &Path, own: &WorkerDirectory) -> io::Result<Inherited> {
     let mut inherited = Inherited::default();
     for other in WorkerDirectory::list(data_dir)? {

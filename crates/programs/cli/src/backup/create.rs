@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use conclave_backup::{BackupError, BackupRepository, FileBackup, Manifest, Verified, state};
 use conclave_config::NodeConfig;
-use conclave_filesync::FilesClient;
+use conclave_filesync::{FileIntegrity, FilesClient};
 use conclave_runtime::clock;
 use conclave_status::ClusterStatus;
 use conclave_status::details::ArchiveDetails;
@@ -23,6 +23,7 @@ const ERROR_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest wait for the status to count the first backup.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
+#[expect(clippy::disallowed_methods, reason = "a backup without files needs no check of them")]
 pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool: Option<PathBuf>) -> Result<()> {
     let config = node.load()?;
     let target = configured_target(&config)?;
@@ -52,15 +53,16 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool:
         conclave_backup::create(&repository, &options).await?
     };
     let cluster = FilesClient::new(&local.identity, &config.node.address.to_string(), config.ports.files)?;
-    if let Some(lost) = cluster.lost_files().await? {
-        bail!(state::incomplete_backup(&manifest, &lost));
-    }
+    let intact = match cluster.integrity().await? {
+        FileIntegrity::Intact(intact) => intact,
+        FileIntegrity::Lost(lost) => bail!(state::incomplete_backup(&manifest, &lost)),
+    };
     let has_files = !manifest.has_database() || wait_for_files(&config, &repository, &manifest).await?;
     ensure_on_latest_timeline(&repository, &manifest).await?;
     if verify && has_files {
         let files = state::latest_files(&repository, &manifest.system_id).await?;
         let mut verifier = state::FileVerifier::default();
-        verifier.verify(&repository, &manifest, files, &cluster).await?;
+        verifier.verify(&repository, &manifest, files, &cluster, intact).await?;
     } else if verify {
         repository
             .set_verified(&manifest, &Verified { at: clock::now() })

@@ -138,6 +138,7 @@ async fn upgrade_failure(config: &NodeConfig, name: &str) -> String {
 
 /// Upgrades a stopped single-node cluster. As in a restore, the new database is built next to the current one and only
 /// replaces it when it is complete.
+#[expect(clippy::disallowed_methods, reason = "this is part of the step `DatabaseUpgraded`")]
 async fn upgrade_single_node(config: &NodeConfig) -> Result<(u32, String)> {
     let password = superuser_password(&identity(config)?);
     let _dir = lock_stopped_data_dir(config).await?;

@@ -165,6 +165,7 @@ async fn download(node: &NodeArgs, manifest: &Manifest, entry: &str, directory: 
     Ok(())
 }
 
+#[expect(clippy::disallowed_methods, reason = "an operator has named these unused entries")]
 async fn release(node: &NodeArgs, entries: &[String]) -> Result<()> {
     let quarantine = Quarantine::read(node).await?;
     for entry in entries {

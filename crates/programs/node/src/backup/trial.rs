@@ -54,6 +54,7 @@ pub struct Trial {
 ///
 /// # Errors
 /// Fails if a real restore would fail or lose something.
+#[expect(clippy::disallowed_methods, reason = "the trial has read all files")]
 pub async fn trial_restore(config: &NodeConfig, repository: BackupRepository, options: TrialOptions) -> Result<Trial> {
     let system_id = &options.system_id;
     let inventory = repository.base_backups(system_id).await?.inventory;
@@ -88,6 +89,7 @@ pub async fn trial_restore(config: &NodeConfig, repository: BackupRepository, op
 }
 
 /// Reads all files of a cluster with an external database, and decrypts that database's secrets with the archived keys.
+#[expect(clippy::disallowed_methods, reason = "the trial has read all files")]
 async fn check_file_backup(
     config: &NodeConfig,
     repository: &BackupRepository,

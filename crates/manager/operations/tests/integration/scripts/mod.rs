@@ -417,6 +417,7 @@ async fn refresh_loads_concurrent_changes() {
 }
 
 /// Starts an HTTP server for scripts on a free port, and returns its address.
+#[expect(clippy::disallowed_methods, reason = "the test plays a plain client or server")]
 async fn script_server(tasks: &Tasks) -> String {
     use axum::http::{HeaderMap, StatusCode, header};
     use axum::response::{IntoResponse, Redirect};
