@@ -19,7 +19,7 @@ from .lab.node import Node
 from .lab.services import WEBHOOK_PORT, BackupTarget
 from .model.availability import VIRTUAL_IP, Availability, Impairment
 from .model.health import TIMEOUT_SCALE, HealthHistory, Period, WorkerLoss
-from .model.refusals import RETRY_SECONDS, Refusal, known_reason
+from .model.refusals import RETRY_SECONDS, WARNING_SECONDS, Refusal, known_reason
 from .report import NoEffect, Report, Violation, log
 from .waiting import poll
 
@@ -152,6 +152,7 @@ class Cluster:
             if result.ok:
                 return json.loads(result.output) if result.output.startswith("{") else None
             situations = self.availability.situations_since(started)
+            recent_situations = self.availability.situations_since(started - WARNING_SECONDS)
             for machine in (node, peer or node):
                 error = result.output + result.error
                 refusal = Refusal(
@@ -161,7 +162,8 @@ class Cluster:
                     self.is_previous_release,
                     self._new_members(),
                     self.has_stranded_agents,
-                    bool(self.unstarted),
+                    has_unstarted_member=bool(self.unstarted),
+                    follows_fault=any(situation.affected for situation in recent_situations),
                 )
                 if reason := known_reason(refusal, situations):
                     raise NoEffect(f"`{command_of(arguments)}` was refused, and {reason}")

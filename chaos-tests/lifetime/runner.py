@@ -9,6 +9,7 @@ from . import aging, leaks, members
 from .checks import check_round, work_deadline
 from .lab.network import HUB, VIRTUAL_ADDRESS
 from .lab.services import VAULT_PORT
+from .model.refusals import WARNING_SECONDS
 from .options import Options
 from .plan import AGED, CHECK, Step, format_steps
 from .recovery_points import check_saved_points, wait_for_recovery_point, watch_recovery_points
@@ -18,9 +19,6 @@ from .restored_copy import watch_copy
 from .steps.registry import DEFINITIONS, Context, Kind
 from .waiting import poll
 from .world import Slot, World
-
-# The warning `node_flapping` lasts for ten minutes.
-WARNING_SECONDS = 660
 
 
 class Runner:

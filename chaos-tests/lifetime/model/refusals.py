@@ -8,6 +8,8 @@ from .availability import Situation
 
 # The cluster may need this long to complete the previous step, such as a failover, a copy or a key rotation.
 RETRY_SECONDS = 120
+# The warning `node_flapping` lasts for ten minutes, and `frequent_elections` for five.
+WARNING_SECONDS = 660
 
 
 @dataclass(frozen=True)
@@ -23,6 +25,8 @@ class Refusal:
     has_stranded_agents: bool = False
     # A node has joined, and has never started. It is a member that is down, but has no vote.
     has_unstarted_member: bool = False
+    # A fault has hit a node within `WARNING_SECONDS`.
+    follows_fault: bool = False
 
     @property
     def named_nodes(self) -> set[str]:
@@ -97,6 +101,12 @@ REASONS = [
         lambda refusal, situation: situation.failed or refusal.has_unstarted_member,
     ),
     Reason("a drill needs a healthy cluster", "drill", _is_not_healthy),
+    Reason(
+        "a warning still describes earlier faults",
+        "drill",
+        lambda refusal, _: refusal.follows_fault,
+        "times in (ten|the last five) minutes",
+    ),
     Reason("it needs three nodes", f"drill|{RESTARTS}", _has_fewer_members_than(3)),
     Reason("it needs another node", "database rebuild|cluster drain", _has_fewer_members_than(2)),
     Reason("the remaining nodes would have no majority", REMOVALS, _leaves_no_majority),

@@ -159,6 +159,17 @@ class RefusalTest(ModelTest):
             refusal = Refusal(arguments, "node1", "", has_unstarted_member=True)
             self.assertIsNone(known_reason(refusal, situations), arguments)
 
+    def test_earlier_fault_explains_only_a_drill_that_its_warning_blocks(self) -> None:
+        self.create()
+        situations = self.model.situations_since(math.inf)
+        flapping = "node2/stability: it has failed and returned 6 times in ten minutes"
+        elections = "a running leader was replaced 5 times in the last five minutes"
+        for error in (flapping, elections):
+            refusal = Refusal("drill cut:node1", "node1", error, follows_fault=True)
+            self.assertTrue(known_reason(refusal, situations), error)
+            for change in ({"follows_fault": False}, {"error": "node2 is down"}, {"arguments": "cluster restart"}):
+                self.assertIsNone(known_reason(replace(refusal, **change), situations), change)
+
     def test_failed_node_keeps_the_metric_history_only_from_new_members(self) -> None:
         self.create()
         self.begin(Effect.NODE, "3")
