@@ -11,6 +11,8 @@ use std::path::Path;
 use conclave_runtime::durable::{self, Durability};
 
 const HEADER: [u8; 5] = [0x16, 0xd1, 0x16, 0xd1, 1];
+/// Linux's error number for a failed read from a disk.
+const EIO: i32 = 5;
 const FOOTER_BYTES: u64 = 8;
 /// An entry of the index has a block's first time, last time, offset and length.
 const ENTRY_BYTES: usize = 28;
@@ -18,7 +20,7 @@ const ENTRY_BYTES: usize = 28;
 /// The condition of a file of points.
 pub(crate) enum Verdict {
     Intact,
-    /// The header or the index is damaged, or no block is intact.
+    /// The header or the index is damaged, no block is intact, or the disk cannot read the file.
     Unreadable,
     DamagedBlocks(Repair),
 }
@@ -38,6 +40,18 @@ struct Series<'a> {
 
 /// Reads a whole file, and compares each block with its checksum.
 pub(crate) fn check(path: &Path) -> io::Result<Verdict> {
+    check_blocks(path).or_else(verdict_of_error)
+}
+
+/// A bad sector fails every read, and would prevent every start. Other errors say nothing about the file.
+fn verdict_of_error(error: io::Error) -> io::Result<Verdict> {
+    match error.raw_os_error() {
+        Some(EIO) => Ok(Verdict::Unreadable),
+        _ => Err(error),
+    }
+}
+
+fn check_blocks(path: &Path) -> io::Result<Verdict> {
     let file = File::open(path)?;
     let Some((index_offset, index)) = read_index(&file)? else {
         return Ok(Verdict::Unreadable);
@@ -212,6 +226,13 @@ mod tests {
         for end in 0..length {
             assert_eq!(repair(&sample()[..end]), None, "{end}");
         }
+    }
+
+    #[test]
+    fn a_bad_sector_makes_a_file_unreadable_but_other_errors_do_not() {
+        let bad_sector = io::Error::from_raw_os_error(EIO);
+        assert!(matches!(verdict_of_error(bad_sector), Ok(Verdict::Unreadable)));
+        assert!(verdict_of_error(io::ErrorKind::OutOfMemory.into()).is_err());
     }
 
     proptest! {
