@@ -228,21 +228,28 @@ pub(crate) fn phases(
     spans.into_iter().filter_map(to_phase).collect()
 }
 
+/// The writes from which a step's pauses were measured, and the time in which all of its clients were writing.
+pub(crate) struct MeasuredWrites {
+    pub(crate) start: f64,
+    pub(crate) end: f64,
+    pub(crate) writes: Vec<Write>,
+}
+
 /// Returns the slowest acknowledged write of each interval. It omits the intervals in which the drill was not writing.
-pub(crate) fn latency(writes: &[Write], duration: f64) -> Vec<LatencySample> {
+pub(crate) fn latency(steps: &[MeasuredWrites], duration: f64) -> Vec<LatencySample> {
     let interval = (duration / MAX_LATENCY_SAMPLES).max(MIN_LATENCY_INTERVAL);
     let index_of = |seconds: f64| (seconds / interval) as usize;
     let mut slowest = BTreeMap::<usize, Option<u32>>::new();
-    for write in writes {
-        // The interval in which a step begins is incomplete, so it does not count as a pause.
-        let first = index_of(write.sent);
-        let is_continuous = slowest.contains_key(&first.saturating_sub(1));
-        for index in first + usize::from(!is_continuous)..index_of(write.finished) {
+    for step in steps {
+        // The intervals in which a step begins and ends are incomplete, so they do not count as pauses.
+        for index in index_of(step.start) + 1..index_of(step.end) {
             slowest.entry(index).or_default();
         }
-        let milliseconds = ((write.finished - write.sent) * 1000.0).round() as u32;
-        let max_ms = slowest.entry(index_of(write.finished)).or_default();
-        *max_ms = (*max_ms).max(write.is_acknowledged.then_some(milliseconds));
+        for write in acknowledged(&step.writes) {
+            let milliseconds = ((write.finished - write.sent) * 1000.0).round() as u32;
+            let max_ms = slowest.entry(index_of(write.finished)).or_default();
+            *max_ms = (*max_ms).max(Some(milliseconds));
+        }
     }
     let to_sample = |(index, max_ms): (usize, _)| LatencySample {
         at_seconds: round(index as f64 * interval),
@@ -344,11 +351,44 @@ mod tests {
 
     #[test]
     fn latency_has_gaps_while_writes_pause() {
-        let samples = latency(&writes(), 3.0);
+        let step = MeasuredWrites {
+            start: 1.0,
+            end: 2.65,
+            writes: writes(),
+        };
+        let samples = latency(&[step], 3.0);
         assert_eq!(
             (samples[0].max_ms, samples[4].max_ms, samples[7].max_ms),
             (Some(100), None, Some(1300))
         );
+    }
+
+    #[test]
+    fn latency_ends_in_a_gap_only_if_the_step_ends_in_a_pause() {
+        let last_sample = |end: f64| {
+            let mut writes = writes();
+            writes.push(Write {
+                node: None,
+                number: 0,
+                sent: 2.6,
+                finished: 4.6,
+                is_acknowledged: false,
+            });
+            let samples = latency(
+                &[MeasuredWrites {
+                    start: 1.0,
+                    end,
+                    writes,
+                }],
+                5.0,
+            );
+            let last = samples.last().unwrap();
+            (last.at_seconds, last.max_ms)
+        };
+        // The request to a dead node times out after the other clients have stopped.
+        assert_eq!(last_sample(2.65), (2.6, Some(50)));
+        assert_eq!(last_sample(2.85), (2.6, Some(50)));
+        assert_eq!(last_sample(3.5), (3.2, None));
     }
 
     #[test]

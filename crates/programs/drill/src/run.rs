@@ -9,7 +9,7 @@ use conclave_runtime::{FailureTimeout, Retry, ShutdownTrigger};
 use conclave_status::{ClusterStatus, DrillOutcome, DrillReport, StepReport};
 
 use crate::fault::{PlannedFault, active_node};
-use crate::measure::{self, Disturbance, Write};
+use crate::measure::{self, Disturbance, MeasuredWrites};
 use crate::plan::{DEFAULT_DURATION, Fault, Step};
 use crate::probes::Probes;
 use crate::recorder::Recorder;
@@ -30,8 +30,8 @@ pub(crate) struct Run<'a> {
     pub(crate) started: Instant,
     pub(crate) probes: Probes<'a>,
     pub(crate) workload: Option<Workload>,
-    /// The writes from which the pauses were measured.
-    pub(crate) writes: Vec<Write>,
+    /// The writes of each step that has ended.
+    pub(crate) writes: Vec<MeasuredWrites>,
     /// Whether the restore has failed, once it has ended.
     pub(crate) has_restore_failed: Option<bool>,
     pub(crate) report: DrillReport,
@@ -258,7 +258,11 @@ impl Run<'_> {
         let (writes, (observation, end), workflows) = tokio::join!(writing, faulting, workflows);
         let observation = observation?;
         writes.summarize(start, end, report);
-        self.writes.extend(writes.measured());
+        self.writes.push(MeasuredWrites {
+            start,
+            end,
+            writes: writes.measured().to_vec(),
+        });
         report.start_seconds = measure::round(observation.start);
         let fault_seconds = measure::round(observation.end - observation.start);
         report.fault_seconds = report.fault_seconds.map(|_| fault_seconds);
