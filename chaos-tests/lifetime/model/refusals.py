@@ -65,6 +65,11 @@ def _has_no_successor(refusal: Refusal, situation: Situation) -> bool:
     return not topology.members - refusal.removed_nodes - topology.drained - situation.failed
 
 
+def _has_only_drained_standbys(_: Refusal, situation: Situation) -> bool:
+    topology = situation.topology
+    return topology.members - topology.drained <= {topology.primary}
+
+
 def _leaves_only_new_members(refusal: Refusal, situation: Situation) -> bool:
     remaining = situation.topology.members - refusal.removed_nodes - situation.failed
     return bool(refusal.removed_nodes & situation.failed) and remaining <= refusal.new_members
@@ -111,6 +116,7 @@ REASONS = [
     Reason("it needs another node", "database rebuild|cluster drain", _has_fewer_members_than(2)),
     Reason("the remaining nodes would have no majority", REMOVALS, _leaves_no_majority),
     Reason("no other node can take over", "cluster (drain|leave)", _has_no_successor),
+    Reason("every standby is drained", "database (rebuild|upgrade)", _has_only_drained_standbys, "take over"),
     Reason(
         "the node is drained",
         "cluster set-active",
@@ -130,6 +136,12 @@ REASONS = [
         "paused",
     ),
     Reason("the backup target has failed", "backup|database upgrade|secrets rotate-key", _has_fault("target")),
+    Reason(
+        "the backup settings cannot be checked against the target",
+        "cluster settings (import|apply|unset backup)",
+        _has_fault("target"),
+        r"backups|backup\.target",
+    ),
     Reason("the name server has failed", "cluster (join|set-addresses)", _has_fault("name-server")),
     Reason("the agents are cut off", f"{REMOVALS}|{ROTATIONS}", _has_fault("cut-off-hosts|kill-host"), "agent"),
     Reason(

@@ -189,3 +189,18 @@ class RefusalTest(ModelTest):
         self.model.end(fault)
         self.assertTrue(self.reason("backup create", since=5))
         self.assertIsNone(self.reason("backup create", since=15))
+
+    def test_failed_target_explains_only_a_change_of_the_backup_settings(self) -> None:
+        self.create()
+        error = "these settings do not open the cluster's backups"
+        self.assertIsNone(self.reason("cluster settings import", error=error))
+        self.begin(Effect.NONE, "", name="unmount-target")
+        self.assertTrue(self.reason("cluster settings import", error=error))
+        self.assertIsNone(self.reason("cluster settings import", error="timed out waiting for a leader"))
+        self.assertIsNone(self.reason("cluster settings set work_mem 60MB", error=error))
+
+    def test_primary_keeps_its_role_only_if_every_standby_is_drained(self) -> None:
+        for drained, is_known in (("23", True), ("12", False)):
+            self.create(topology=Topology(drained=nodes(drained)))
+            reason = self.reason("database rebuild node1", error="no other node may take over")
+            self.assertEqual(bool(reason), is_known, drained)
