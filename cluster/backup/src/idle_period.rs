@@ -15,10 +15,14 @@ pub(crate) struct IdlePeriod {
 }
 
 impl IdlePeriod {
-    /// Returns whether a restore to `time` must use the start of this period instead. Once the WAL of the period is
-    /// archived, that WAL decides, so a record from a clock that was wrong cannot hide later commits.
-    pub(crate) fn replaces(&self, time: Timestamp, plan: &RestorePlan) -> bool {
-        self.start.time < time && time <= self.end.time && plan.until <= self.end.lsn
+    pub(crate) fn contains(&self, time: Timestamp) -> bool {
+        self.start.time < time && time <= self.end.time
+    }
+
+    /// Returns whether the plan has the WAL of this period. That WAL then decides, so a record from a clock that was
+    /// wrong cannot hide later commits. Otherwise, a restore uses the start of the period.
+    pub(crate) fn is_archived(&self, plan: &RestorePlan) -> bool {
+        plan.until > self.end.lsn
     }
 }
 

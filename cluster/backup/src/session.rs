@@ -72,7 +72,7 @@ pub(crate) async fn segment_size(database: &Client) -> Result<SegmentSize, Backu
     SegmentSize::try_from(row.get::<_, i64>(0).unsigned_abs()).map_err(BackupError::other)
 }
 
-/// Returns the end of the WAL, and a recent time after which that WAL has a heartbeat's commit.
+/// Returns the end of the WAL, and a recent time after which a health probe has usually committed.
 pub(crate) async fn current_point(database: &Client) -> Result<RecoveryPoint, BackupError> {
     let sql = "SELECT floor(extract(epoch FROM clock_timestamp()) - 1.2)::bigint, pg_current_wal_insert_lsn()::text";
     let row = query("read the current WAL position", database.query_typed_one(sql, &[])).await?;

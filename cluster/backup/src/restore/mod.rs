@@ -18,6 +18,7 @@ use conclave_postgres::Launcher;
 use conclave_runtime::account::Account;
 
 use crate::create::verify;
+use crate::plan::Target;
 use crate::{BackupError, pack};
 pub use server::RecoveredServer;
 pub use source::RestoreSource;
@@ -83,6 +84,20 @@ pub struct RestoredDatabase {
     fields(backup = source.manifest.id.as_str(), restore_target = %source.target)
 )]
 pub async fn recover(source: &RestoreSource, options: &RestoreOptions) -> Result<RecoveredServer, BackupError> {
+    match recover_to(source.target, source, options).await {
+        // The health probes usually commit during an idle period, but not while commits are blocked.
+        Err(BackupError::TargetNotReached(_)) if source.is_in_archived_idle_period => {
+            recover_to(Target::Latest, source, options).await
+        }
+        outcome => outcome,
+    }
+}
+
+async fn recover_to(
+    target: Target,
+    source: &RestoreSource,
+    options: &RestoreOptions,
+) -> Result<RecoveredServer, BackupError> {
     let work = &options.work;
     crate::scratch::stop_orphans(work).await?;
     clear(work)?;
@@ -94,7 +109,7 @@ pub async fn recover(source: &RestoreSource, options: &RestoreOptions) -> Result
     pack::download(&source.repository, &source.manifest, &data, &*options.report).await?;
     chown_recursive(&options.programs.account, work)?;
     verify(&options.programs, work, &data).await?;
-    RecoveredServer::start(source, options, data).await
+    RecoveredServer::start(target, source, options, data).await
 }
 
 fn chown_recursive(account: &Account, path: &Path) -> Result<(), BackupError> {

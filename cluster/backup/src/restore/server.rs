@@ -35,12 +35,13 @@ pub struct RecoveredServer {
 impl RecoveredServer {
     /// Runs a server on `data` until recovery has finished and the new passwords are set.
     pub(super) async fn start(
+        target: Target,
         source: &RestoreSource,
         options: &RestoreOptions,
         data: PathBuf,
     ) -> Result<Self, BackupError> {
         let control = options.programs.control_data(&data).await?;
-        configure(&data, &control, source, options)?;
+        configure(&data, &control, target, source, options)?;
         let may_prepare = control.limits["max_prepared_transactions"] > 0;
         let mut feed = WalFeed::new(source, options, &data, !may_prepare);
         let mut process = spawn(&data, options)?;
@@ -52,7 +53,7 @@ impl RecoveredServer {
                 Err(error) = feed.serve(requests, &mut responses) => return Err(error),
             };
             // PostgreSQL treats an invalid record as the end of the WAL.
-            if let Some(segment) = feed.first_unrequested().filter(|_| source.target == Target::Latest) {
+            if let Some(segment) = feed.first_unrequested().filter(|_| target == Target::Latest) {
                 return Err(BackupError::Damaged {
                     what: format!("the WAL before segment {}", segment.name()),
                     reason: "recovery stopped there, although the archive continues".into(),
@@ -116,10 +117,11 @@ impl RecoveredServer {
 fn configure(
     data: &Path,
     control: &ControlData,
+    target: Target,
     source: &RestoreSource,
     options: &RestoreOptions,
 ) -> Result<(), BackupError> {
-    let target = match source.target {
+    let target = match target {
         Target::Latest => String::new(),
         // PostgreSQL reads this file before it loads time zone names, and it would treat `Z` as one.
         Target::Time(time) => format!(

@@ -12,6 +12,8 @@ pub struct RestoreSource {
     pub manifest: Manifest,
     pub plan: RestorePlan,
     pub target: Target,
+    /// Whether the archive is complete up to the target, even if its WAL has no later commit.
+    pub(super) is_in_archived_idle_period: bool,
     inventory: Inventory,
 }
 
@@ -33,9 +35,14 @@ impl RestoreSource {
         }
         let inventory = contents.inventory;
         let mut plan = inventory.plan(target, backup, timeline)?;
-        if let Target::Time(time) = target
-            && let Some(period) = repository.idle_period(system_id, plan.timeline).await?
-            && period.replaces(time, &plan)
+        let mut idle_period = None;
+        if let Target::Time(time) = target {
+            let last_period = repository.idle_period(system_id, plan.timeline).await?;
+            idle_period = last_period.filter(|period| period.contains(time));
+        }
+        let is_in_archived_idle_period = idle_period.is_some_and(|period| period.is_archived(&plan));
+        if let Some(period) = idle_period
+            && !is_in_archived_idle_period
             && let Ok(earlier) = inventory.plan(Target::Time(period.start.time), backup, Some(plan.timeline))
         {
             target = Target::Time(period.start.time);
@@ -46,6 +53,7 @@ impl RestoreSource {
             repository,
             plan,
             target,
+            is_in_archived_idle_period,
             inventory,
         })
     }

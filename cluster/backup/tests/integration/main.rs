@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic on unexpected errors")]
 
 mod encryption;
+mod idle;
 mod roundtrip;
 mod s3;
 mod s3_mock;

@@ -44,7 +44,7 @@ pub(crate) async fn client(port: u16) -> Client {
 }
 
 /// Inserts a row. Returns a WAL position and a time after its commit.
-async fn insert_row(client: &Client, n: i32) -> (Lsn, jiff::Timestamp) {
+pub(crate) async fn insert_row(client: &Client, n: i32) -> (Lsn, jiff::Timestamp) {
     client.execute("INSERT INTO t VALUES ($1)", &[&n]).await.unwrap();
     let sql = "SELECT pg_current_wal_insert_lsn()::text, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
     let row = client.query_one(sql, &[]).await.unwrap();
@@ -115,7 +115,7 @@ pub(crate) fn restore_options(dir: &Path) -> RestoreOptions {
 }
 
 /// Restores to `target`, starts the restored database and returns its rows.
-async fn rows_at(
+pub(crate) async fn rows_at(
     repository: &BackupRepository,
     manifest: &Manifest,
     target: Target,
@@ -167,7 +167,7 @@ pub(crate) async fn system_id(client: &Client) -> String {
 }
 
 /// Starts a server, and sets up its target in `dir`.
-async fn start_with_target(dir: &Path) -> (TestPostgres, BackupRepository, PathBuf) {
+pub(crate) async fn start_with_target(dir: &Path) -> (TestPostgres, BackupRepository, PathBuf) {
     let postgres = TestPostgres::start().await;
     let section = directory_section(dir);
     let repository = adopt(&section, &system_id(&client(postgres.port).await).await).await;
