@@ -163,7 +163,8 @@ impl Member {
     /// Runs a future on the member's runtime, inside its namespace.
     fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
         let handle = self.runtime.as_ref().unwrap().handle().clone();
-        self.namespace.run(move || handle.block_on(work))
+        self.namespace
+            .run(move || conclave_runtime::block_on(&handle, work).unwrap())
     }
 
     fn put(&self, key: &str) {

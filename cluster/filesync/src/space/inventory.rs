@@ -77,7 +77,7 @@ impl<'a> ChunkWalk<'a> {
                 continue;
             }
             let list = match self.sources.store.get(hash) {
-                None => Handle::current().block_on(self.sources.load(hash))?,
+                None => conclave_runtime::block_on(&Handle::current(), self.sources.load(hash))??,
                 local => local,
             };
             match list.and_then(|list| listed_chunks(&list)) {

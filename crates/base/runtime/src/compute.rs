@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
-use crate::TaskFailed;
+use crate::{TaskFailed, block_on};
 
 /// Number of concurrent jobs per CPU core. It is more than one because many jobs also wait for the database.
 const PERMITS_PER_CORE: usize = 4;
@@ -54,13 +54,13 @@ where
 /// the caller is dropped.
 ///
 /// # Errors
-/// [`TaskFailed`] if the future panics.
+/// [`TaskFailed`] if the future panics, or the runtime stops.
 pub async fn spawn_blocking_future<F>(work: F) -> Result<F::Output, TaskFailed>
 where
     F: Future<Output: Send + 'static> + Send + 'static,
 {
     let runtime = Handle::current();
-    run_with_permit(&FUTURE_PERMITS, move || runtime.block_on(work)).await
+    run_with_permit(&FUTURE_PERMITS, move || block_on(&runtime, work)).await?
 }
 
 /// Awaits a future that makes blocking system calls. Other tasks move to another thread while it is polled, so a disk

@@ -7,6 +7,7 @@
 
 pub mod account;
 mod backoff;
+mod blocked_threads;
 pub mod clock;
 mod compute;
 mod detached;
@@ -29,6 +30,7 @@ mod useradd;
 mod wait_timer;
 
 pub use backoff::Backoff;
+pub use blocked_threads::{GuardedRuntime, block_on, shut_down_for_exit};
 pub use compute::{allow_blocking, compute, run_blocking, spawn_blocking_future};
 pub use detached::{DetachedCall, DetachedThreads};
 pub use disk::{Inodes, PacedWriter, RESERVE_BYTES, SyncPacer, TempWorkDir, free_bytes, remove_tree};

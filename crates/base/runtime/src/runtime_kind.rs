@@ -5,9 +5,9 @@
 
 use std::io;
 
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 
-use crate::poll_monitor;
+use crate::{GuardedRuntime, poll_monitor};
 
 /// The `nice` value of the threads that serve users.
 const USER_WORK_NICE: i32 = 5;
@@ -39,7 +39,7 @@ impl RuntimeKind {
     ///
     /// # Errors
     /// Fails if the operating system cannot create the runtime.
-    pub fn build_runtime(self) -> io::Result<Runtime> {
+    pub fn build_runtime(self) -> io::Result<GuardedRuntime> {
         Builder::new_multi_thread()
             .enable_all()
             .thread_name(self.name())
@@ -55,5 +55,6 @@ impl RuntimeKind {
                 }
             })
             .build()
+            .map(GuardedRuntime::from)
     }
 }

@@ -108,7 +108,8 @@ impl Services {
         let respond = move |query| match query {
             ImportQuery::HasFile(path) => Response::new(&files.content_hash_hex(&path).is_some()),
             ImportQuery::Read(path) => {
-                let text = runtime.block_on(read_stored(&files, &path)).unwrap_or_else(|error| {
+                let stored = conclave_runtime::block_on(&runtime, read_stored(&files, &path));
+                let text = stored.map_err(Into::into).flatten().unwrap_or_else(|error| {
                     let message = first_failure.get_or_init(|| format!("failed to read {path}: {error}"));
                     Err(message.clone())
                 });

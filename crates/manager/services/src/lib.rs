@@ -79,7 +79,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use conclave_net::{EgressFilter, HttpsClient, TrustedCas};
-use conclave_runtime::{Live, TempWorkDir, spawn_blocking_future};
+use conclave_runtime::{Live, TempWorkDir, block_on, spawn_blocking_future};
 use conclave_store::request_transaction;
 
 pub use affected::AffectedObjects;
@@ -164,6 +164,6 @@ async fn on_blocking_pool<T: Send + 'static>(work: impl Future<Output = Result<T
     }
     // The requests that have the pool's permits may be waiting for this connection. Connections limit the threads too.
     let runtime = tokio::runtime::Handle::current();
-    let finished = tokio::task::spawn_blocking(move || runtime.block_on(work)).await;
-    finished.map_err(|error| Error::internal(format!("a request's thread failed: {error}")))?
+    let finished = tokio::task::spawn_blocking(move || block_on(&runtime, work)).await;
+    finished.map_err(|error| Error::internal(format!("a request's thread failed: {error}")))??
 }

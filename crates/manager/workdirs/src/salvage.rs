@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use conclave_filesync::{ContentHash, FileSyncError, PACKS_DIR, chunk_hash, parse_path};
+use conclave_runtime::block_on;
 use conclave_store::{DirectoryHead, Store, StoredObject};
 use conclave_trees::{Content, ContentReader, ObjectReader, OnConflict, WorkingCopy, WorkingCopyOptions};
 use tokio::runtime::Handle;
@@ -122,10 +123,7 @@ impl ObjectReader for Salvage {
             if keys.is_empty() {
                 break;
             }
-            let objects = self
-                .runtime
-                .block_on(store.objects_get(&keys))
-                .map_err(database_error)?;
+            let objects = block_on(&self.runtime, store.objects_get(&keys))?.map_err(database_error)?;
             for bytes in objects.into_iter().flat_map(|object| self.candidates(object)) {
                 verified.insert(chunk_hash(&bytes), bytes.into());
             }

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use conclave_runtime::block_on;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -22,10 +23,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub fn while_paused<T>(data_dir: &Path, deployment_number: i64, work: impl FnOnce() -> T) -> io::Result<T> {
     let runtime = Handle::current();
     let pausing = async { tokio::time::timeout(RESPONSE_TIMEOUT, pause(data_dir, deployment_number)).await? };
-    let connections = runtime.block_on(pausing)?;
+    let connections = block_on(&runtime, pausing)??;
     let (working, finished) = oneshot::channel::<()>();
     std::thread::scope(|scope| {
-        let pinging = scope.spawn(|| runtime.block_on(keep_paused(connections, finished)));
+        let pinging = scope.spawn(|| block_on(&runtime, keep_paused(connections, finished))?);
         let result = work();
         drop(working);
         pinging

@@ -7,10 +7,9 @@ use anyhow::{Context, Result};
 use conclave_config::NodeConfig;
 use conclave_consensus::{Consensus, identity_dir, is_failover_paused};
 use conclave_net::NodeIdentity;
-use conclave_runtime::{FailureTimeout, RuntimeKind, Shutdown, StopReport, Tasks};
+use conclave_runtime::{FailureTimeout, GuardedRuntime, RuntimeKind, Shutdown, StopReport, Tasks};
 use futures::FutureExt;
 use futures::future::{join_all, select_all};
-use tokio::runtime::Runtime;
 
 use crate::listeners::Listeners;
 use crate::preflight::Preflight;
@@ -46,8 +45,8 @@ enum StopCause {
 
 /// The runtimes beside the control plane's.
 struct UserRuntimes {
-    status_port: Runtime,
-    services: Runtime,
+    status_port: GuardedRuntime,
+    services: GuardedRuntime,
 }
 
 impl UserRuntimes {

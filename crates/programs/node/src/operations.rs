@@ -164,7 +164,7 @@ pub fn run_worker() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let result = runtime.block_on(conclave_worker::process::run(worker_setup));
     // The deletion of an unused directory must not delay the exit.
-    runtime.shutdown_background();
+    conclave_runtime::shut_down_for_exit(runtime);
     result.context("the management worker must be started by `conclave manager`")
 }
 

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use conclave_attempts::CommitVerdict;
 use conclave_filesync::{ContentHash, FileSyncError, run_blocking};
 use conclave_operations::{Directories, DirectoryName};
+use conclave_runtime::block_on;
 use conclave_trees::{Head, ObjectReader, ObjectStore, Proposal, Purpose, Repository};
 use conclave_worker::process::{FileDelivery, FinishedOperation};
 use conclave_worker::{ManagerClient, ManagerError, ManagerRequest, TaskInfo, TaskRequests};
@@ -152,8 +153,8 @@ impl RemoteRepository {
         let request = ManagerRequest::post_bytes("/worker/directories", encode(&header, objects)?);
         let request = request.with_header("execution-token", self.task.token.expose());
         let response = match is_idempotent {
-            true => Handle::current().block_on(self.managers.send(&request, Duration::ZERO)),
-            false => Handle::current().block_on(self.managers.send_once(&request)),
+            true => block_on(&Handle::current(), self.managers.send(&request, Duration::ZERO))?,
+            false => block_on(&Handle::current(), self.managers.send_once(&request))?,
         };
         match response {
             Ok(body) => decode(&body),

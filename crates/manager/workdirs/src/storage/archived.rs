@@ -8,6 +8,7 @@ use conclave_filesync::{
     ChunkSource, ContentHash, ExternalChunks, FileEntry, FilePath, FileReader, FileSyncError, chunk_hash, parse_path,
     run_blocking,
 };
+use conclave_runtime::block_on;
 use conclave_store::{RecoveredStore, StoreError};
 use conclave_trees::{ObjectCheck, ObjectReader};
 use tokio::runtime::Handle;
@@ -26,7 +27,7 @@ pub struct ArchivedDirectories {
 }
 
 fn wait<T>(query: impl Future<Output = std::result::Result<T, StoreError>>) -> Result<T> {
-    Handle::current().block_on(query).map_err(database_error)
+    block_on(&Handle::current(), query)?.map_err(database_error)
 }
 
 impl ArchivedDirectories {
@@ -62,10 +63,10 @@ impl ObjectReader for ArchivedDirectories {
                 .pack(name)?
                 .ok_or_else(|| FileSyncError::ContentMissing(pack_path(name)))?;
             let chunks = Box::new(RequiredChunks(Arc::clone(&self.chunks)));
-            Handle::current().block_on(async {
+            block_on(&Handle::current(), async {
                 let reader = FileReader::open_external(pack_path(name), file.clone(), 0, chunks).await?;
                 read_range(&reader, start, end).await
-            })
+            })?
         })
     }
 }

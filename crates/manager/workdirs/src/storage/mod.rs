@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use conclave_filesync::{FilePath, FileSync, FileSyncError, parse_path, run_blocking};
-use conclave_runtime::{Shutdown, Tasks};
+use conclave_runtime::{Shutdown, Tasks, block_on};
 use conclave_store::{DirectoryHead, Store, StoreError, Transient, retry_on_unavailable};
 use conclave_trees::Tree;
 use serde::{Deserialize, Serialize};
@@ -133,7 +133,7 @@ impl Storage {
     }
 
     pub(crate) fn wait<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let finished = Handle::current().block_on(self.stop.run_until(work));
+        let finished = block_on(&Handle::current(), self.stop.run_until(work))?;
         finished.unwrap_or(Err(FileSyncError::Interrupted))
     }
 
