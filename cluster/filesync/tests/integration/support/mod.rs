@@ -217,10 +217,21 @@ pub fn wait_within(timeout: Duration, description: &str, condition: impl Fn() ->
     }
 }
 
+/// Returns a loopback port that the kernel gives to no other socket for a minute.
+///
+/// A connection in the state `TIME_WAIT` holds the port, and a listener can still bind it with `SO_REUSEADDR`.
+#[expect(clippy::disallowed_methods, reason = "the connection only reserves a port")]
+fn reserve_port() -> u16 {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let _client = std::net::TcpStream::connect(address).unwrap();
+    // The side that closes first enters `TIME_WAIT`.
+    drop(listener.accept().unwrap());
+    address.port()
+}
+
 fn free_ports() -> (u16, u16) {
-    let bound = [0; 2].map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    let [a, b] = bound.map(|listener| listener.local_addr().unwrap().port());
-    (a, b)
+    (reserve_port(), reserve_port())
 }
 
 impl Cluster {
