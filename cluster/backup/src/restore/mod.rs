@@ -86,7 +86,7 @@ pub struct RestoredDatabase {
 pub async fn recover(source: &RestoreSource, options: &RestoreOptions) -> Result<RecoveredServer, BackupError> {
     match recover_to(source.target, source, options).await {
         // The health probes usually commit during an idle period, but not while commits are blocked.
-        Err(BackupError::TargetNotReached(_)) if source.is_in_archived_idle_period => {
+        Err(BackupError::TargetNotReached(_)) if source.idle_since.is_some() => {
             recover_to(Target::Latest, source, options).await
         }
         outcome => outcome,

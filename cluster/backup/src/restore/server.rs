@@ -59,7 +59,15 @@ impl RecoveredServer {
                     reason: "recovery stopped there, although the archive continues".into(),
                 });
             }
-            adopt_database(&client, &data, options).await
+            let restored = adopt_database(&client, &data, options).await?;
+            let last_change = source.idle_since.filter(|_| target == Target::Latest);
+            if let Some(lsn) = last_change.filter(|lsn| restored.reached < *lsn) {
+                return Err(BackupError::Damaged {
+                    what: format!("the WAL after {}", restored.reached),
+                    reason: format!("recovery stopped there, although the last change is at {lsn}"),
+                });
+            }
+            Ok(restored)
         };
         let outcome = tokio::time::timeout(RECOVERY_TIMEOUT, recovery).await;
         drop(responses);

@@ -1,6 +1,7 @@
 //! The backup and the WAL that a restore uses.
 
 use conclave_cluster_state::backup::RestoreOrigin;
+use conclave_cluster_state::database::Lsn;
 
 use crate::plan::{Inventory, RestorePlan, Target};
 use crate::state::{self, ArchivedState, RestorePoint};
@@ -12,8 +13,9 @@ pub struct RestoreSource {
     pub manifest: Manifest,
     pub plan: RestorePlan,
     pub target: Target,
-    /// Whether the archive is complete up to the target, even if its WAL has no later commit.
-    pub(super) is_in_archived_idle_period: bool,
+    /// The position of the last change, if the target is in an idle period whose WAL is archived. That WAL may have no
+    /// commit after the target.
+    pub(super) idle_since: Option<Lsn>,
     inventory: Inventory,
 }
 
@@ -40,9 +42,9 @@ impl RestoreSource {
             let last_period = repository.idle_period(system_id, plan.timeline).await?;
             idle_period = last_period.filter(|period| period.contains(time));
         }
-        let is_in_archived_idle_period = idle_period.is_some_and(|period| period.is_archived(&plan));
+        let archived_period = idle_period.filter(|period| period.is_archived(&plan));
         if let Some(period) = idle_period
-            && !is_in_archived_idle_period
+            && archived_period.is_none()
             && let Ok(earlier) = inventory.plan(Target::Time(period.start.time), backup, Some(plan.timeline))
         {
             target = Target::Time(period.start.time);
@@ -53,7 +55,7 @@ impl RestoreSource {
             repository,
             plan,
             target,
-            is_in_archived_idle_period,
+            idle_since: archived_period.map(|period| period.start.lsn),
             inventory,
         })
     }

@@ -3,6 +3,7 @@
 use conclave_backup::plan::Target;
 use conclave_backup::{BackupError, create};
 use conclave_cluster_state::backup::RecoveryPoint;
+use conclave_cluster_state::database::Lsn;
 use jiff::SignedDuration;
 use serde_json::json;
 
@@ -18,7 +19,7 @@ async fn an_idle_period_is_restorable_although_its_wal_has_no_later_commit() {
     let options = create_options(&postgres, dir.path());
     let manifest = create(&repository, &options).await.unwrap();
     let (_, start_time) = insert_row(&client, 1).await;
-    // Only a wrong clock puts such a commit into the period. The record must not hide it.
+    // If the clock was wrong, an idle period can contain a commit. The restore must include that commit.
     let (lsn, last_commit) = insert_row(&client, 2).await;
     archive(&client, &repository, &postgres, &manifest.system_id, 0).await;
 
@@ -34,4 +35,14 @@ async fn an_idle_period_is_restorable_although_its_wal_has_no_later_commit() {
     assert_eq!(at(end_time).await.unwrap(), [1, 2]);
     let late = at(end_time + SignedDuration::from_secs(1)).await.unwrap_err();
     assert!(matches!(late, BackupError::TargetNotReached(_)), "{late}");
+
+    // An invalid record in the last segment would also end the recovery before the period's start.
+    let unreachable = RecoveryPoint {
+        time: start_time,
+        lsn: Lsn(u64::MAX),
+    };
+    let period = json!({"start": unreachable, "end": end});
+    std::fs::write(records.join("00000001.json"), period.to_string()).unwrap();
+    let incomplete = at(end_time).await.unwrap_err();
+    assert!(matches!(incomplete, BackupError::Damaged { .. }), "{incomplete}");
 }
