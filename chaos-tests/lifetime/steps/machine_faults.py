@@ -2,9 +2,11 @@
 
 import time
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 
 from .. import members
+from ..cluster import Cluster
 from ..lab.node import Node
 from ..model.availability import Effect
 from ..recovery_points import prune_and_restore
@@ -17,6 +19,12 @@ from .registry import Context, fault
 
 # A slow disk stops for this many seconds at a time, which is below every timeout.
 DISK_STOP = 0.8
+
+
+class RevertOutcome(Enum):
+    SERVES = auto()
+    # The image is from before the end of a key rotation, so the operator must replace the node.
+    REJECTED = auto()
 
 
 def stall_disks(step: Context, nodes: list[Node], interval: float | None) -> None:
@@ -167,9 +175,10 @@ def revert_disk(step: Context) -> None:
             node.revert_to(image)
             node.start()
             # The node must have compared itself with the others before the next step may stop them.
-            if not poll(lambda: cluster.api.rest(node.ip, "GET /tenants").ok or has_old_keys(step), interval=3):
+            outcome = poll(lambda: outcome_of_revert(cluster, node), interval=3)
+            if not outcome:
                 raise Violation("recovery", f"{node.name} does not return from its revert: {cluster.last_status}")
-            if has_old_keys(step):
+            if outcome is RevertOutcome.REJECTED:
                 members.lose(cluster, node)
                 replace_lost_machine(cluster, node, uses_one_command=True)
         make_healthy(cluster)
@@ -177,8 +186,13 @@ def revert_disk(step: Context) -> None:
             prune_and_restore(step.world)
 
 
-def has_old_keys(step: Context) -> bool:
-    """Returns whether the cluster rejects the node's image, because it is from before the end of a key rotation."""
-    status = step.cluster.status()
+def outcome_of_revert(cluster: Cluster, node: Node) -> RevertOutcome | None:
+    """Returns what has become of a reverted node, or nothing while that is still unknown."""
+    if cluster.api.rest(node.ip, "GET /tenants").ok:
+        return RevertOutcome.SERVES
+    # The node's own status does not say that the others reject it.
+    peer = next(member for member in cluster.running_members() if member is not node)
+    status = cluster.api.status(peer.ip)
     causes = status.causes if status else []
-    return any(cause.what == step.node.name and "UnknownIssuer" in cause.why for cause in causes)
+    is_rejected = any(cause.what == node.name and "UnknownIssuer" in cause.why for cause in causes)
+    return RevertOutcome.REJECTED if is_rejected else None
