@@ -97,7 +97,7 @@ REASONS = [
     Reason("its node has failed", "", lambda refusal, situation: refusal.machine in situation.failed),
     Reason(
         "the node that it names has failed",
-        "cluster (set-active|drain|join --peer)|database rebuild",
+        "cluster (set-active|drain)|database rebuild",
         lambda refusal, situation: refusal.named_nodes & situation.failed,
     ),
     Reason(

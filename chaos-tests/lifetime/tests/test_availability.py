@@ -14,7 +14,7 @@ from ..model.availability import (
     Service,
     Topology,
 )
-from ..model.refusals import Refusal, known_reason
+from ..model.refusals import ONLY_METRIC_HISTORY, Refusal, known_reason
 
 
 def nodes(numbers: str) -> frozenset[str]:
@@ -173,9 +173,18 @@ class RefusalTest(ModelTest):
     def test_failed_node_keeps_the_metric_history_only_from_new_members(self) -> None:
         self.create()
         self.begin(Effect.NODE, "3")
-        for new_members, is_known in ((["node1", "node2"], True), (["node1"], False)):
-            refusal = Refusal("cluster remove node3", "node2", "the metric history", new_members=frozenset(new_members))
-            self.assertEqual(bool(known_reason(refusal, self.model.situations_since(math.inf))), is_known)
+        situations = self.model.situations_since(math.inf)
+        for arguments in ("cluster remove node3", "cluster join --peer 10.77.1.2 --replace node3"):
+            for new_members, expected in ((nodes("12"), ONLY_METRIC_HISTORY), (nodes("1"), None)):
+                refusal = Refusal(arguments, "node2", "the metric history", new_members=new_members)
+                self.assertEqual(known_reason(refusal, situations), expected, arguments)
+
+    def test_failed_node_does_not_explain_that_its_replacement_is_refused(self) -> None:
+        self.create()
+        self.begin(Effect.NODE, "3")
+        arguments = "cluster join --peer 10.77.1.2 --replace node3"
+        self.assertIsNone(self.reason(arguments, machine="node4"))
+        self.assertIsNone(self.reason(arguments, machine="node2"))
 
     def test_action_is_no_reason_for_its_own_refusal(self) -> None:
         self.create()
