@@ -65,12 +65,12 @@ def plot(results):
     width, left, top, band = 720, 210, 52, 30
     names = list(results)
     height = top + len(FAULTS) * (band * len(names) + 22) + 40
-    low, high = 0.1, 100
+    low, high = 0.03, 100
     place = lambda value: left + (math.log10(max(value, low)) - math.log10(low)) / (math.log10(high) - math.log10(low)) * (width - left - 20)
     out = [f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" font-family="system-ui,sans-serif" font-size="12">'
            f'<rect width="{width}" height="{height}" fill="#fff"/><text x="10" y="20" font-weight="600">Time without an acknowledged '
            'write, in seconds (every trial; the line is the median)</text>']
-    for value in (0.1, 0.3, 1, 3, 10, 30, 100):
+    for value in (0.03, 0.1, 0.3, 1, 3, 10, 30, 100):
         x = place(value)
         out.append(f'<path d="M{x:.1f} {top - 16}V{height - 34}" stroke="#e3e7ee"/><text x="{x:.1f}" y="{height - 16}" '
                    f'text-anchor="middle">{value:g}</text>')
