@@ -137,7 +137,7 @@ need_wheels() {
 
 # The development build, whose artifacts deploy/test shares.
 build_development_programs() {
-    say "building (10 to 20 minutes on two cores the first time)"
+    say "building (6 to 12 minutes on two cores the first time)"
     build_with "${build_options[@]}"
 }
 
