@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 from ..steps.machine_faults import RevertOutcome, outcome_of_revert
 
-REJECTION = Mock(what="node1", why="the cluster does not trust its certificate (UnknownIssuer)")
+REJECTION = Mock(what="node1", why="its certificate is not trusted (UnknownIssuer)")
 
 
 def outcome(is_serving: bool, causes_at_peer: list[Mock]) -> RevertOutcome | None:

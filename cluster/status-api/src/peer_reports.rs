@@ -34,10 +34,7 @@ pub(crate) enum ReportError {
     Timeout(Duration),
     #[error("its manager refuses connections")]
     Refused,
-    #[error(
-        "the cluster does not trust its certificate (UnknownIssuer), as after a revert to an image from before a key \
-         rotation; stop that node, and replace it"
-    )]
+    #[error("its certificate is not trusted (UnknownIssuer), so one side has missed a key rotation")]
     Untrusted,
     #[error("the connection to it fails; `conclave doctor` shows the error")]
     Request,

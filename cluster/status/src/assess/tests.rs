@@ -386,3 +386,20 @@ fn the_remedy_for_a_lost_node_follows_its_replacement() {
     assert!(remedy(&[]).contains("--replace node3"));
     assert!(remedy(&[(NodeId(4), NodeId(3))]).contains("node4 is replacing it"));
 }
+
+#[test]
+fn only_a_node_with_a_majority_advises_replacing_an_untrusted_peer() {
+    let remedy = |minority: bool, has_leader: bool| {
+        let status = assessed(3, |status, _| {
+            stop(status, 3);
+            status.nodes[2].is_untrusted = true;
+            status.minority = minority;
+            status.leader.take_if(|_| !has_leader);
+        });
+        status.nodes[2].causes[0].remedy.clone()
+    };
+    assert!(remedy(false, true).contains("--replace node3"));
+    for text in [remedy(true, true), remedy(true, false), remedy(false, false)] {
+        assert!(text.starts_with("This node may be the outdated one"), "{text}");
+    }
+}
