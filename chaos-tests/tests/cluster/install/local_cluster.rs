@@ -1,7 +1,12 @@
-//! Errors of `conclave local up`.
+//! Special cases of `conclave local up` and `conclave local down`.
 
-use conclave_chaos_tests::{AddressLock, Quiet, program};
+use std::process::Stdio;
+use std::time::Duration;
+
+use conclave_chaos_tests::{AddressLock, Quiet, TestCluster, program, wait_for};
 use conclave_localcluster::{ClusterSpec, LocalCluster, UpError};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn port_in_use_error_names_the_process() {
@@ -27,4 +32,20 @@ async fn port_in_use_error_names_the_process() {
         "no cluster must have been created"
     );
     drop(taken);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn down_stops_a_manager_that_the_user_has_started() {
+    let test = TestCluster::minimal(1).await;
+    test.stop(1).await;
+    // The command line does not name the configuration file.
+    let mut command = tokio::process::Command::from(test.cluster.command(1));
+    command.arg("manager").stderr(Stdio::null()).kill_on_drop(true);
+    command.env("CONCLAVE_CONFIG", test.cluster.layout().node(1).config_file());
+    let mut manager = command.spawn().unwrap();
+    wait_for("the manager to be found", TIMEOUT, || async { test.cluster.manager(1) }).await;
+
+    test.cluster.down(false, &Quiet).await.unwrap();
+    let exited = tokio::time::timeout(TIMEOUT, manager.wait()).await;
+    exited.expect("the manager is still running").unwrap();
 }

@@ -355,10 +355,9 @@ impl LocalCluster {
     pub fn manager(&self, number: u8) -> Option<Process> {
         let node = self.layout.node(number);
         Process::read_pid_file(&node.process_file()).or_else(|| {
-            // A drill restarts the manager that it killed. Only the data directory's lock names that process.
-            let pid = std::fs::read_to_string(node.data_dir().join("manager.lock")).ok()?;
-            Process::running(pid.trim().parse().ok()?)
-                .filter(|process| process.command_line_contains(&node.config_file()))
+            // Only the data directory's lock names a manager that a drill or the user has started.
+            let (pid, _) = conclave_node::running_manager(&node.data_dir()).ok()??;
+            Process::running(pid)
         })
     }
 

@@ -1,7 +1,7 @@
 //! Runs a cluster on one machine. Each manager node has its own loopback address, and all use the same ports.
 //!
 //! This crate implements `conclave local`. The cluster tests and benchmarks also use it to start, kill and restart
-//! nodes. It uses only the real `conclave` executable and its public interfaces, not the manager's internals.
+//! nodes. Every node is a process of the real `conclave` executable.
 //!
 //! All state is stored in one directory, so deleting that directory leaves nothing behind. Processes are identified by
 //! PID *and* start time, so a process that has reused a PID is never signalled.
