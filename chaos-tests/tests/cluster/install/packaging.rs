@@ -206,6 +206,13 @@ async fn debian_package_installs_a_working_node() {
     cfy(format!("profiles use {PACKAGED_NODE_ADDRESS} {login}"));
     let installed = cfy(format!("install {} -b app -d app", blueprint.display()));
     assert!(installed.contains("result 42"), "{installed}");
+    let copied_cfy = dir.path().join("app/cfy");
+    std::fs::copy(root.join("usr/bin/cfy"), &copied_cfy).unwrap();
+    let refusal = output_text(&Command::new("sh").arg(&copied_cfy).output().unwrap());
+    assert!(
+        refusal.contains("keep this script in the unpacked tarball"),
+        "{refusal}"
+    );
 
     // PostgreSQL's log can be rotated while PostgreSQL writes to it.
     let rotation = std::fs::read_to_string(root.join("etc/logrotate.d/conclave")).unwrap();
