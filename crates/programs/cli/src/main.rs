@@ -41,7 +41,9 @@ const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("CONCLAVE_CO
 #[command(after_help = "Examples:\n  \
     conclave local up                   # try a three-node cluster on this machine\n  \
     conclave status                     # check this node's cluster\n  \
-    conclave blueprint validate app.yaml")]
+    conclave blueprint validate app.yaml\n\n\
+    The manual is in /usr/share/doc/conclave/manual, or below /usr/local if you installed the tarball.\n\
+    Messages name its pages by their sources: for operations/runbook.md, open operations/runbook.html.")]
 #[command(name = "conclave", version = VERSION, arg_required_else_help = true)]
 struct Arguments {
     #[command(subcommand)]

@@ -142,7 +142,7 @@ async fn release(selection: &Selection) -> Result<()> {
     let ids = hold.select(selection)?;
     let text = if selection.all {
         end(&hold.config, &hold.local).await?;
-        let released = format!("released {} executions; this cluster is no longer held", ids.len());
+        let released = format!("released {} executions; this cluster is not held", ids.len());
         match hold.local.is_copy {
             true => format!("{released}\n{}", super::CLAIM_ADVICE),
             false => released,

@@ -147,9 +147,9 @@ pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool) -> Result<()> {
             recovered.removed_nodes.join(", ")
         ));
         lines.push(
-            "writes that only they had acknowledged are lost; one of two nodes has all of them. If this node was \
-             behind, a backup target may have them: check `conclave backup list`, and run `conclave backup restore` \
-             before the first start"
+            "writes that only they had acknowledged are lost; a cluster of two nodes has no such writes. If this \
+             node was behind, a backup target may have them: check `conclave backup list`, and run `conclave backup \
+             restore` before the first start"
                 .to_owned(),
         );
     }
@@ -177,7 +177,7 @@ fn format_names(names: &[String]) -> String {
 
 fn summary(backup: &Backup) -> String {
     format!(
-        "cluster {} as of {} (entry {}, {} nodes, {} files, {} keys)",
+        "cluster {} as of {} (entry {}, {} nodes, {} files, {} Consul keys)",
         backup.about.cluster_id,
         backup.about.made_at,
         backup.about.index,
