@@ -40,13 +40,6 @@ def simple_action(*variants: str, after: str = "", **options: Unpack[Options]) -
 simple_action("cluster set-active {node}", weight=3)
 simple_action("cluster upgrade hold")
 simple_action("cluster upgrade finalize", after="cluster upgrade hold")
-simple_action(
-    "cluster settings set work_mem {number}MB",
-    "cluster settings set max_connections 2{number}",
-    "cluster settings set workflows.task_retries {number}",
-    "cluster settings set workflows.spread_operations true",
-    weight=2,
-)
 simple_action("cluster settings unset workflows", after="cluster settings set workflows.task_retries {number}")
 simple_action("cluster settings import")
 simple_action("cluster certificates rotate", weight=2)
@@ -59,6 +52,14 @@ simple_action("database login create r{unique}", "database login create w{unique
 simple_action("database login remove r{unique}", after="database login create r{unique}", database=Database.MANAGED)
 simple_action("secrets rotate-key", weight=2)
 simple_action("files scrub")
+
+
+@action("cluster settings set", weight=2)
+def change_setting(step: Context) -> None:
+    settings = ["workflows.task_retries {number}", "workflows.spread_operations true"]
+    if not step.world.external_database:
+        settings = ["work_mem {number}MB", "max_connections 2{number}", *settings]
+    run_anywhere(step, f"cluster settings set {step.random.choice(settings)}")
 
 
 @action("cluster init")
@@ -86,13 +87,13 @@ def undrain(step: Context) -> None:
         run_anywhere(step, f"cluster undrain {name}")
 
 
-@action("cluster failover pause")
+@action("cluster failover pause", database=Database.MANAGED)
 def pause_failover(step: Context) -> None:
     step.cluster.availability.change(lambda topology: replace(topology, is_failover_paused=True))
     run_anywhere(step, "cluster failover pause")
 
 
-@action("cluster failover resume")
+@action("cluster failover resume", database=Database.MANAGED)
 def resume_failover(step: Context) -> None:
     if not step.cluster.availability.topology.is_failover_paused:
         pause_failover(step)

@@ -44,6 +44,10 @@ class PlanTest(TestCase):
         steps = draw(seed=1, count=500) + draw(seed=1, count=500, has_external_database=True)
         self.assertEqual({step.name for step in steps}, {"check", *DEFINITIONS})
 
+    def test_failover_is_not_paused_with_an_external_database(self) -> None:
+        names = {definition.name for definition in select("", has_external_database=True)}
+        self.assertFalse(names & {"cluster-failover-pause", "cluster-failover-resume"})
+
     def test_step_without_an_effect_is_preferred(self) -> None:
         counts = Counter(step.name for step in draw(seed=1, count=3000, without_effect="files-scrub"))
         self.assertGreater(counts["files-scrub"], 3 * counts["files-rm"])
