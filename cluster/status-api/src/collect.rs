@@ -188,14 +188,9 @@ impl StatusCollector {
         with_skews
             .map(|((node, response), skew)| {
                 let is_starting = matches!(response.report, Err(ReportError::Starting));
-                let is_untrusted = matches!(response.report, Err(ReportError::Untrusted));
                 let report = response.report.map_err(|error| error.to_string());
                 let status = NodeStatus::from_report(node, report, skew, node.id == me);
-                NodeStatus {
-                    is_starting,
-                    is_untrusted,
-                    ..status
-                }
+                NodeStatus { is_starting, ..status }
             })
             .collect()
     }

@@ -34,7 +34,10 @@ pub(crate) enum ReportError {
     Timeout(Duration),
     #[error("its manager refuses connections")]
     Refused,
-    #[error("its certificate is not trusted (UnknownIssuer), so one side has missed a key rotation")]
+    #[error(
+        "its certificate is not trusted (UnknownIssuer), so one side has missed a key rotation; stop the side that has \
+         no majority, and replace it"
+    )]
     Untrusted,
     #[error("the connection to it fails; `conclave doctor` shows the error")]
     Request,

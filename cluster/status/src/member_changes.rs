@@ -71,10 +71,10 @@ fn current_step(
     lacks_vote.then(|| "it has copied the data, and is about to get its vote".to_owned())
 }
 
-/// The remedy of a node without a majority that rejects a peer's certificate. It cannot tell whose keys are current.
-const MAY_BE_OUTDATED: &str = "This node may be the outdated one, because it was removed, or reverted to an old image. \
-    Run `conclave status` on the other machines. If they have a leader, stop this node's manager, and follow their \
-    status instead of this one.";
+/// The remedy for an unreachable node if this node has no majority, and so cannot tell which side has the fault.
+const REMEDY_IN_MINORITY: &str = "Check that its manager is running, and that TCP port 8300 is open. Then run \
+    `conclave status` on it. If it has a majority, follow that status: this node is cut off, was removed, or has \
+    outdated keys.";
 
 /// Puts the command that replaces a node, with its name, into the remedy for each node that is down.
 pub(crate) fn name_replacement_command(status: &mut ClusterStatus, data_nodes: &DataNodes) {
@@ -86,7 +86,8 @@ pub(crate) fn name_replacement_command(status: &mut ClusterStatus, data_nodes: &
     let running: BTreeMap<NodeId, String> = running.map(|node| (node.id, node.name.clone())).collect();
     let has_spare_node = data_nodes.quorum().spare(data_nodes.holders.len()) > 0;
     let helper = data_nodes.joining.iter().find_map(|id| running.get(id));
-    let has_majority = !status.minority && status.leader.is_some();
+    // In a cluster of two nodes, neither side can have a majority alone.
+    let may_be_excluded = status.minority && has_spare_node;
     for node in &mut status.nodes {
         let name = &node.name;
         let successor = data_nodes.replacement_of(node.id).and_then(|id| running.get(&id));
@@ -101,15 +102,13 @@ pub(crate) fn name_replacement_command(status: &mut ClusterStatus, data_nodes: &
         } else {
             format!("create a join token, and run `conclave setup --join {address} --replace {name}` on a new machine")
         };
-        let remedy = if !node.is_untrusted {
+        let remedy = if may_be_excluded {
+            REMEDY_IN_MINORITY.to_owned()
+        } else {
             format!(
                 "Check that its manager is running, and that TCP port 8300 is open. If the node is permanently lost, \
                  {action}."
             )
-        } else if has_majority {
-            format!("Its keys are outdated, as after a revert to an old image. Stop its manager. Then {action}.")
-        } else {
-            MAY_BE_OUTDATED.to_owned()
         };
         for cause in &mut node.causes {
             // A node whose heartbeats arrive is not lost, and has another remedy.

@@ -102,9 +102,6 @@ pub struct NodeStatus {
     /// Whether the node's manager responds, but has no report yet. The field is omitted if it is false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_starting: bool,
-    /// Whether the responding node rejects this node's certificate. It only selects the remedy.
-    #[serde(skip)]
-    pub is_untrusted: bool,
     /// The node's problems.
     pub causes: Vec<Cause>,
     /// The node's own report, or `None` if it did not respond.
@@ -213,7 +210,6 @@ impl NodeStatus {
             status,
             alive: record.alive,
             is_starting: false,
-            is_untrusted: false,
             causes,
             report,
         }

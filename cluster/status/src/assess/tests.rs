@@ -388,18 +388,16 @@ fn the_remedy_for_a_lost_node_follows_its_replacement() {
 }
 
 #[test]
-fn only_a_node_with_a_majority_advises_replacing_an_untrusted_peer() {
-    let remedy = |minority: bool, has_leader: bool| {
-        let status = assessed(3, |status, _| {
-            stop(status, 3);
-            status.nodes[2].is_untrusted = true;
-            status.minority = minority;
-            status.leader.take_if(|_| !has_leader);
+fn a_node_without_a_majority_does_not_advise_replacing_the_others() {
+    let remedy = |size: u64| {
+        let status = assessed(size, |status, _| {
+            (2..=size).for_each(|id| stop(status, id));
+            status.minority = true;
         });
-        status.nodes[2].causes[0].remedy.clone()
+        status.nodes[1].causes[0].remedy.clone()
     };
-    assert!(remedy(false, true).contains("--replace node3"));
-    for text in [remedy(true, true), remedy(true, false), remedy(false, false)] {
-        assert!(text.starts_with("This node may be the outdated one"), "{text}");
+    for text in [remedy(3), remedy(4), remedy(5)] {
+        assert!(text.contains("was removed") && !text.contains("--replace"), "{text}");
     }
+    assert!(remedy(2).contains("conclave cluster recover"));
 }

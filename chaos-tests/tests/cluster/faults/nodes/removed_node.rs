@@ -204,13 +204,11 @@ async fn the_status_says_why_an_image_from_before_a_key_rotation_is_rejected() {
     test.cluster.start(3).await.unwrap();
     let names_the_reason = |status: &Value| status["causes"].to_string().contains("UnknownIssuer");
     test.wait_for_status(2, "the reason", names_the_reason).await;
-    let advises_replacement = |status: &Value| status["causes"].to_string().contains("Its keys are outdated");
-    test.wait_for_status(2, "the remedy", advises_replacement).await;
 
-    // The outdated node rejects the members' certificates too, but must not advise replacing them.
+    // The outdated node cannot reach the members, but must not advise replacing them.
     let suspects_itself = |status: &Value| {
         let causes = status["causes"].to_string();
-        causes.contains("This node may be the outdated one") && !causes.contains("--replace")
+        causes.contains("has outdated keys") && !causes.contains("--replace")
     };
     test.wait_for_status(3, "the doubt about its own keys", suspects_itself)
         .await;
