@@ -58,7 +58,8 @@ def delete_everything(world: World) -> None:
     world.cluster.run(world.cluster.primary(), f"files rm {FILE_DIRECTORY}")
     for node in world.cluster.members:
         node.shell(f"cd {DATA_DIR}; rm -rf {KEPT_DATA}")
-        release_lost_writes(world.cluster, node)
+        if not world.external_database:
+            release_lost_writes(world.cluster, node)
         release_quarantine(world.cluster, node)
 
 
