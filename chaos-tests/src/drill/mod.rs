@@ -26,6 +26,8 @@ pub use fault::{ALL_FAULTS, FIVE_NODE_FAULTS, Fault, SMOKE_TEST_FAULTS};
 const WRITE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 /// Timeout for the cluster to recover fully after a fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for one fault with its checks, and for the final check. Some of their queries have no timeout of their own.
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 /// Size of each node's disk. It holds the WAL retained for standbys, the database, and the 512 MiB of free space that a
 /// node needs to store metrics.
 pub const DISK_MEBIBYTES: u32 = 2048;
@@ -100,20 +102,26 @@ pub fn run(nodes: u8, faults: &[Fault], config: Map<String, Value>) {
             hosts,
         };
         for fault in faults {
-            if let Err(reason) = drill.run_fault(fault).await {
+            if let Err(reason) = with_step_timeout(drill.run_fault(fault)).await {
                 drill.resume();
                 drill
                     .test
                     .fail(&format!("CONCLAVE_CHAOS_SEED={seed}: {fault:?}: {reason}"));
             }
         }
-        if let Err(reason) = drill.ledger.close().await {
+        if let Err(reason) = with_step_timeout(drill.ledger.close()).await {
             drill
                 .test
                 .fail(&format!("CONCLAVE_CHAOS_SEED={seed}: at the end: {reason}"));
         }
         eprintln!("{}", drill.ledger.summary());
     });
+}
+
+/// Turns a step that hangs into an error, so that the test prints its seed, the fault and the nodes' logs.
+async fn with_step_timeout(step: impl Future<Output = Result<(), String>>) -> Result<(), String> {
+    let finished = tokio::time::timeout(STEP_TIMEOUT, step).await;
+    finished.map_err(|_| format!("the step did not finish within {} s", STEP_TIMEOUT.as_secs()))?
 }
 
 impl Drill {
