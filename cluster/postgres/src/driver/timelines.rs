@@ -93,17 +93,35 @@ impl Timelines<'_> {
 
     /// Returns the position at which each timeline up to `latest` begins, oldest first.
     pub(super) fn starts(&self, latest: u32) -> Result<Vec<WalPosition>, DatabaseError> {
+        if let Some(starts) = self.read_starts(latest)? {
+            return Ok(starts);
+        }
+        // A new copy of the primary has only the current history file, which also lists the earlier timelines.
+        for later in self.list()?.into_iter().filter(|timeline| *timeline > latest) {
+            let mut starts = self.read_starts(later)?.unwrap_or_default();
+            if let Some(index) = starts.iter().position(|start| start.timeline == latest) {
+                starts.truncate(index + 1);
+                return Ok(starts);
+            }
+        }
         // A promotion that crashed may have created a segment of `latest`, but no history file.
-        for timeline in (2..=latest).rev() {
-            let path = self.history(timeline);
-            match std::fs::read_to_string(&path) {
-                Ok(text) if text.trim_end().ends_with(PLACEHOLDER_REASON) => {}
-                Ok(text) => return Ok(parse_starts(timeline, &text)),
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                Err(error) => return Err(DatabaseError::file("read", &path)(error)),
+        for earlier in (2..latest).rev() {
+            if let Some(starts) = self.read_starts(earlier)? {
+                return Ok(starts);
             }
         }
         Ok(parse_starts(1, ""))
+    }
+
+    /// Returns the starts in a timeline's own history file, or `None` if that is missing or a placeholder.
+    fn read_starts(&self, timeline: u32) -> Result<Option<Vec<WalPosition>>, DatabaseError> {
+        let path = self.history(timeline);
+        match std::fs::read_to_string(&path) {
+            Ok(text) if text.trim_end().ends_with(PLACEHOLDER_REASON) => Ok(None),
+            Ok(text) => Ok(Some(parse_starts(timeline, &text))),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(DatabaseError::file("read", &path)(error)),
+        }
     }
 
     /// Returns a checksum of the WAL just before `end`, or `None` if this node does not have that WAL. A timeline's

@@ -47,7 +47,7 @@ fn warm_sessions_run_statements_only_after_the_switchover() {
     }
 }
 
-fn switch_over(nodes: [&Node; 3], target: &Node) {
+pub(crate) fn switch_over(nodes: [&Node; 3], target: &Node) {
     let to = target.consensus.me();
     let epoch = || target.consensus.state().borrow().database().last_epoch;
     while primary_of(target) != Some(to) {

@@ -10,6 +10,7 @@ use conclave_postgres::{LostWrites, programs_dir, superuser_password};
 use conclave_runtime::account::Account;
 use nix::sys::signal::{Signal, kill};
 
+use crate::failover::switch_over;
 use crate::node::{Node, primary_of, start_cluster, start_cluster_with_version, wait, wait_until_healthy};
 
 /// Stops the manager and all processes of the server without a checkpoint.
@@ -158,6 +159,34 @@ fn a_late_primary_is_rewound_and_keeps_only_its_last_wal() {
     let kept = one.database.status().uncertain_wal.expect("the status names the WAL");
     let segments = one.dir.join("postgres").join(kept).read_dir().unwrap().count();
     assert!(segments > 0);
+}
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the test deletes its own files")]
+fn a_record_from_before_a_copy_is_no_evidence_of_lost_writes() {
+    let (_root, [one, two, mut three]) = start_cluster();
+    switch_over([&one, &two, &three], &two);
+    insert(&two, 1);
+    let record_file = three.dir.join("postgres/acknowledged.json");
+    // A standby that has not heard of an acknowledgement records the start of the WAL.
+    let is_on_a_later_timeline = |record: &str| !record.contains(r#""timeline":1,"#) && !record.contains(r#""lsn":0}"#);
+    wait("a record on a later timeline", || {
+        std::fs::read_to_string(&record_file).is_ok_and(|record| is_on_a_later_timeline(&record))
+    });
+    let old_record = std::fs::read(&record_file).unwrap();
+    switch_over([&one, &two, &three], &one);
+    power_off(&mut three);
+    std::fs::remove_dir_all(three.postgres_data()).unwrap();
+    three.start_manager();
+    wait_until_healthy([&one, &two, &three]);
+
+    // The node fails before it has stored a record for its copy, and then needs another repair.
+    power_off(&mut three);
+    std::fs::write(&record_file, old_record).unwrap();
+    std::fs::write(three.postgres_data().join("global/pg_control"), [0; 8192]).unwrap();
+    three.start_manager();
+    wait("the second copy to stream", || three.is_streaming());
+    assert_eq!(three.database.status().lost_writes, Vec::<String>::new());
 }
 
 #[test]
