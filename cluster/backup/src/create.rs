@@ -9,7 +9,7 @@ use conclave_postgres::{Launcher, run_program};
 use conclave_runtime::clock;
 use conclave_types::Credential;
 
-use crate::manifest::{Manifest, PostgresManifest, version_for};
+use crate::manifest::{Manifest, PostgresManifest, VERSION};
 use crate::wal::SegmentSize;
 use crate::{BackupError, BackupRepository, ScratchDirectory, pack};
 
@@ -82,7 +82,7 @@ async fn copy_and_upload(
     }
     let parts = uploaded?;
     let manifest = Manifest {
-        version: version_for(segment_size),
+        version: VERSION,
         id,
         system_id: system_id.to_owned(),
         cluster_id: options.cluster_id.clone(),

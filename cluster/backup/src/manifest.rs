@@ -10,11 +10,6 @@ pub(crate) const VERSION: u32 = 2;
 /// The PostgreSQL version in the manifest of a backup that has only files and keys.
 pub(crate) const EXTERNAL_DATABASE: &str = "external";
 
-/// Returns the version of a new manifest. Version 0.4 reads only version 1, and so refuses other segment sizes.
-pub(crate) fn version_for(segment_size: SegmentSize) -> u32 {
-    if segment_size == SegmentSize::LARGE { 1 } else { VERSION }
-}
-
 /// Description of a complete base backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {

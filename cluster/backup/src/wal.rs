@@ -36,7 +36,7 @@ impl Segment {
     }
 
     /// Returns the segment's name in a backup target. It includes any size but 16 MiB, because the meaning of a file
-    /// name depends on the size. Version 0.4 ignores such objects.
+    /// name depends on the size.
     pub fn object_name(self) -> String {
         match self.size {
             SegmentSize::LARGE => format!("{}.gz", self.name()),

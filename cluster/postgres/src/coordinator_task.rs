@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::coordinator::{
-    Action, CoordinatorView, DriverCommand, FailoverPolicy, MemberRule, Observation, UNRESPONSIVE_TIMEOUT_MS, decide,
+    Action, CoordinatorView, DriverCommand, FailoverPolicy, Observation, UNRESPONSIVE_TIMEOUT_MS, decide,
     failover_trigger,
 };
 use crate::service::DriverClients;
@@ -288,22 +288,18 @@ impl CoordinatorTask {
         let database = state.database();
         let change_age_ms = self.tracker.change_age_ms(now, database.change.as_ref());
         let nodes = self.tracker.snapshot(now);
-        let members = state.members();
-        let voters = self.consensus.voters();
-        let member_rule = match &members {
-            Some(members) => MemberRule::DataNodes(members),
-            None => MemberRule::Voters(voters.as_ref()),
+        let Some(members) = state.members() else {
+            return Ok(Round::NotDue);
         };
         let view = CoordinatorView {
             me: self.consensus.me(),
             database,
-            member_rule,
+            members: &members,
             nodes: &nodes,
             change_age_ms,
             policy: &FailoverPolicy {
                 is_paused: is_failover_paused(&state),
                 avoided: avoided_nodes(&state),
-                damaged: state.nodes_with(|condition| condition.needs_rebuild),
                 timeout_scale: timeout_scale().into(),
             },
         };

@@ -7,8 +7,7 @@ use crate::{DATABASE, DatabaseError, REPLICATION_USER, USER};
 use conclave_types::Credential;
 
 /// Creates the role and makes it the owner of the manager's objects, which belong to the superuser in databases from
-/// earlier versions. Each node runs this at startup, serialized by an advisory lock, even while the primary still runs
-/// an earlier version.
+/// earlier versions. Each node runs this at startup, serialized by an advisory lock.
 const SET_UP_ROLE_SQL: &str = "
     SELECT pg_advisory_xact_lock(7202);
     DO $$

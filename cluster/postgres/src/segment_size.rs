@@ -18,7 +18,7 @@ pub struct InvalidSegmentSize(u64);
 impl SegmentSize {
     /// The size in new clusters. A promotion copies the current segment, and sends it to each standby twice.
     pub const SMALL: Self = Self(MEBIBYTE);
-    /// The only size that version 0.4 supports.
+    /// PostgreSQL's default, and the size in clusters that were created with version 0.4 or earlier.
     pub const LARGE: Self = Self(16 * MEBIBYTE);
 
     pub const fn bytes(self) -> u64 {
@@ -27,11 +27,6 @@ impl SegmentSize {
 
     pub fn mebibytes(self) -> u64 {
         self.0 / MEBIBYTE
-    }
-
-    /// Returns whether every release that can be a member of a cluster with this version supports the size.
-    pub fn is_supported_by(self, cluster_version: u32) -> bool {
-        self == Self::LARGE || conclave_types::Feature::SmallWalSegments.is_enabled_in(cluster_version)
     }
 
     /// Returns the number of the segment that contains the byte at `lsn`.

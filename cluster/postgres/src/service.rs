@@ -116,18 +116,16 @@ impl DriverClients {
         }
     }
 
-    /// Asks a primary about its WAL. Returns `None` if its release does not know the request. The caller sets the
-    /// timeout.
+    /// Asks a primary about its WAL. The caller sets the timeout.
     pub(crate) async fn compare_wal(
         &self,
         node: NodeId,
         request: &CompareRequest,
-    ) -> Result<Option<CompareResponse>, CommandError> {
+    ) -> Result<CompareResponse, CommandError> {
         let body = serde_json::to_vec(request)?;
         let mut client = DriverClient::new(self.consensus.channel(node)?);
         match client.compare_wal(OrderRequest { body: body.into() }).await {
-            Ok(reply) => Ok(Some(serde_json::from_slice(&reply.into_inner().body)?)),
-            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
+            Ok(reply) => Ok(serde_json::from_slice(&reply.into_inner().body)?),
             Err(status) => Err(CommandError::Rpc(status.into())),
         }
     }

@@ -227,8 +227,6 @@ async fn round_trip_with(section: &BackupSection, size: SegmentSize) {
     assert!(matches!(far, BackupError::MissingWal { .. }), "{far}");
 
     assert_eq!(manifest.segment_size, size);
-    let is_readable_by_0_4 = serde_json::to_value(&manifest).unwrap()["version"] == 1;
-    assert_eq!(is_readable_by_0_4, size == SegmentSize::LARGE);
 
     // Archiving identical content again succeeds. Different content is rejected, and the stored object is unchanged.
     let archived = archive(&client, &repository, &postgres, &manifest.system_id, 0).await;

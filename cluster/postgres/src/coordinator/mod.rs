@@ -16,15 +16,14 @@ mod trigger;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::{
     Candidate, ChangeKind, DatabaseCommand, DatabaseState, ReplicationChange, ReplicationConfig,
 };
+use conclave_cluster_state::{Members, NodeId};
 pub use conclave_status::details::{Observation, Role};
 use serde::{Deserialize, Serialize};
 
 use election::choose_candidate;
-pub use members::MemberRule;
 use members::{desired_quorum_members, reinforce, reinforcements};
 pub(crate) use trigger::failover_trigger;
 
@@ -85,7 +84,7 @@ pub struct CoordinatorView<'a> {
     pub me: NodeId,
     /// The replicated database state.
     pub database: &'a DatabaseState,
-    pub member_rule: MemberRule<'a>,
+    pub members: &'a Members,
     pub nodes: &'a BTreeMap<NodeId, NodeObservation>,
     /// Time since the pending change last advanced or the last one finished, in milliseconds.
     pub change_age_ms: u64,
@@ -100,8 +99,6 @@ pub struct FailoverPolicy {
     pub is_paused: bool,
     /// Nodes that become primary only if no other node has every acknowledged commit, and then hand over.
     pub avoided: BTreeSet<NodeId>,
-    /// The avoided nodes whose database must be rebuilt. A clone from such a node may fail.
-    pub damaged: BTreeSet<NodeId>,
     /// The factor for the timeouts that detect failures.
     pub timeout_scale: u64,
 }
@@ -111,7 +108,6 @@ impl Default for FailoverPolicy {
         Self {
             is_paused: false,
             avoided: BTreeSet::new(),
-            damaged: BTreeSet::new(),
             timeout_scale: 1,
         }
     }

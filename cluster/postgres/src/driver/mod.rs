@@ -340,13 +340,7 @@ impl Driver {
                 quiesced.mark_unchanged();
                 state.mark_unchanged();
                 let current = self.observation();
-                // Coordinators of older releases do not send these fields back. Their changes are not urgent.
-                let comparable = Observation {
-                    stall: known.stall,
-                    copy: known.copy,
-                    ..current.clone()
-                };
-                if comparable != *known {
+                if current != *known {
                     return current;
                 }
                 // A closed channel means that this node is shutting down, so nothing will change any more.
@@ -410,7 +404,7 @@ impl Driver {
             lost_writes,
             uncertain_wal,
             process: layout.postmaster().map(|server| server.pid),
-            checksums: Some(self.shared.integrity.details()),
+            checksums: self.shared.integrity.details(),
             observation: self.observation(),
             version: version_of(&layout.data),
             newer_version: layout.installed.newer_version(&layout.data),

@@ -81,12 +81,6 @@ impl Driver {
         let request = CompareRequest::new(starts, end);
         let response = self.clients().compare_wal(upstream, &request).await;
         let response = response.map_err(|error| DatabaseError::Unexpected(error.to_string()))?;
-        let Some(response) = response else {
-            let (Goal::Standby { epoch, .. }, _) = self.shared.goal() else {
-                return Err(DatabaseError::Unexpected("this node is no longer a standby".into()));
-            };
-            return Ok(WalRelation::from_lineage(&self.shared.database_state(), epoch, end));
-        };
         let server = self.shared.sample.borrow().state.clone();
         if server.is_some_and(|server| server.system_id != response.system_id) {
             return Ok(WalRelation::OtherDatabase);

@@ -11,7 +11,6 @@ use conclave_cluster_state::database::{ChangeKind, DatabaseState};
 use conclave_cluster_state::{NodeCondition, NodeId};
 use conclave_runtime::process::StartGuard;
 use conclave_runtime::{Backoff, FailureTimeout, Shutdown, Tasks, allow_blocking, progress};
-use conclave_types::Feature;
 use tokio::time::Instant;
 
 use super::decide::{DriverState, DriverView, Gates, Step, early_stream_end};
@@ -283,7 +282,7 @@ impl DriverTask {
                 Step::StopForRepair(reason) => self.stop_for_repair(reason).await,
                 Step::Repair(reason) => self.repair(reason).await,
                 Step::Promote { timeline, from } => {
-                    if self.allows_early_following(&view, epoch) {
+                    if allows_early_following(&view, epoch) {
                         self.allow_replication(epoch);
                     }
                     self.promote(epoch, timeline, from, &quorum).await
@@ -295,13 +294,6 @@ impl DriverTask {
         };
         progress::allow(allowed_time, allow_blocking(performing)).await?;
         Ok(false)
-    }
-
-    /// Returns whether the standbys may connect to this candidate while it is being promoted.
-    fn allows_early_following(&self, view: &DriverView<'_>, epoch: u64) -> bool {
-        let all_compare = self.shared.state.borrow().supports(Feature::EarlyFollowing);
-        let end = view.server.and_then(|server| early_stream_end(view.goal, server));
-        all_compare && end.is_some() && view.database.upgrade_version(epoch).is_none()
     }
 
     pub(super) fn quorum(
@@ -320,12 +312,7 @@ impl DriverTask {
     async fn initialize(&mut self, server_state: Option<&ServerState>) -> Result<(), DatabaseError> {
         if !self.programs.layout.has_data() {
             tracing::info!("initializing a new database cluster");
-            let cluster_version = self.shared.state.borrow().cluster_version();
-            let segment_size = match self.new_segment_size {
-                size if size.is_supported_by(cluster_version) => size,
-                _ => SegmentSize::LARGE,
-            };
-            self.record_start(self.programs.initdb(segment_size)).await?;
+            self.record_start(self.programs.initdb(self.new_segment_size)).await?;
         }
         if server_state.is_none() {
             return self.start(&SyncQuorum::default()).await;
@@ -590,4 +577,10 @@ impl DriverTask {
         timelines.remove_obsolete_histories()?;
         self.start(&SyncQuorum::unsatisfiable()).await
     }
+}
+
+/// Returns whether the standbys may connect to this candidate while it is being promoted.
+fn allows_early_following(view: &DriverView<'_>, epoch: u64) -> bool {
+    let end = view.server.and_then(|server| early_stream_end(view.goal, server));
+    end.is_some() && view.database.upgrade_version(epoch).is_none()
 }

@@ -3,7 +3,7 @@
 //! PostgreSQL compares only timelines and positions. A node whose disk went back in time writes different WAL at the
 //! same positions, and can even start a timeline twice, so the drivers also compare a checksum of the WAL itself.
 
-use conclave_cluster_state::database::{DatabaseState, Lineage, Lsn};
+use conclave_cluster_state::database::Lsn;
 use conclave_status::details::WalPosition;
 use serde::{Deserialize, Serialize};
 
@@ -41,17 +41,6 @@ pub(crate) enum WalRelation {
     Conflicting,
     /// It belongs to a database with another system identifier.
     OtherDatabase,
-}
-
-impl WalRelation {
-    /// Returns the relation according to the timelines in Raft, for a primary whose release cannot compare WAL.
-    pub(crate) fn from_lineage(database: &DatabaseState, epoch: u64, end: WalPosition) -> Self {
-        let is_known = end.timeline <= database.last_timeline;
-        match database.lineage(epoch, end.timeline, end.lsn) {
-            Lineage::Diverged if is_known => Self::Branched,
-            _ => Self::Contained,
-        }
-    }
 }
 
 impl CompareRequest {

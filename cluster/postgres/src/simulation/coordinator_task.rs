@@ -6,7 +6,7 @@ use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::{DatabaseCommand, DatabaseState};
 
 use super::world::{Message, World, note};
-use crate::coordinator::{Action, CoordinatorView, FailoverPolicy, MemberRule, NodeObservation, Observation, decide};
+use crate::coordinator::{Action, CoordinatorView, FailoverPolicy, NodeObservation, Observation, decide};
 use crate::tracking::{NodeTracker, ObserveError};
 
 const OBSERVE_TIMEOUT_MS: u64 = 500;
@@ -89,26 +89,20 @@ impl World {
     fn decide_and_act(&mut self, id: NodeId, state: &DatabaseState) {
         let now = self.now;
         let clock = self.clock();
-        let changing = self.faults_enabled && self.rng.once_in(30);
         let tracker = &mut self.node(id).coordinator.tracker;
         let age = tracker.change_age_ms(clock, state.change.as_ref());
         let observed = tracker.snapshot(clock);
         let damaged = self.damaged_nodes();
         let members = self.current_members();
-        let member_rule = match self.has_odd_voters {
-            true => MemberRule::Voters(Some(&self.raft.voters).filter(|_| !changing)),
-            false => MemberRule::DataNodes(&members),
-        };
         let unfit = &damaged | &members.departing();
         let policy = FailoverPolicy {
             avoided: &self.policy.avoided | &unfit,
-            damaged,
             ..self.policy.clone()
         };
         let view = CoordinatorView {
             me: id,
             database: state,
-            member_rule,
+            members: &members,
             nodes: &observed,
             change_age_ms: age,
             policy: &policy,

@@ -233,8 +233,7 @@ impl World {
                 self.wal.lsn(record)
             );
             self.checks.on_commit_released(&self.wal, id, epoch, record);
-            let needs_two_copies = !self.has_odd_voters || self.mutant == Some(Mutant::OddVoters);
-            if needs_two_copies && epoch.is_some() && replicated < Some(self.wal.lsn(record)) {
+            if epoch.is_some() && replicated < Some(self.wal.lsn(record)) {
                 self.checks.on_single_copy(id, record);
             }
         }

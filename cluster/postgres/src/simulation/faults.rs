@@ -200,7 +200,7 @@ impl World {
         }
     }
 
-    fn cut_between(&mut self, a: NodeId, b: NodeId, both: bool) {
+    pub(super) fn cut_between(&mut self, a: NodeId, b: NodeId, both: bool) {
         self.cut_links.insert((a, b));
         if both {
             self.cut_links.insert((b, a));
@@ -253,39 +253,14 @@ impl World {
 
     /// Adds, removes or replaces a node, one membership step at a time as in Raft.
     fn change_members(&mut self) {
-        let members = self.members();
-        if !self.has_majority(self.raft.leader) || (self.has_odd_voters && members.len() < 3) {
+        if !self.has_majority(self.raft.leader) {
             return;
         }
-        if !self.has_odd_voters {
-            self.change_data_nodes();
-        } else if members.len() > 3 || self.rng.once_in(2) {
-            let leader = self.raft.leader;
-            let Some(id) = self.rng.pick(&members).filter(|id| *id != leader) else {
-                return;
-            };
-            if !self.may_remove(id) {
-                return;
-            }
-            if members.len() == 3 {
-                self.join();
-            }
-            note!(self, "operator: {id} is removed");
-            self.raft.voters.remove(&id);
-            self.remove_node(id);
-        } else {
-            self.join();
-            if self.rng.once_in(2) {
-                self.join();
-            }
-        }
+        self.change_data_nodes();
         self.count("members changed");
         self.checks.may_report_loss = true;
         if self.rng.once_in(2) {
             self.schedule_fault(100, 2500, ScheduledFault::IsolatePrimary);
-        }
-        if self.has_odd_voters {
-            self.update_voters();
         }
     }
 
@@ -313,18 +288,6 @@ impl World {
         let id = self.register();
         let now = self.now;
         self.node(id).start_manager(now);
-    }
-
-    /// Selects an odd number of members as voters, including the leader.
-    pub(super) fn update_voters(&mut self) {
-        let mut voters: BTreeSet<NodeId> = self.members().into_iter().collect();
-        if voters.len().is_multiple_of(2) {
-            let leader = self.raft.leader;
-            if let Some(extra) = voters.iter().rev().copied().find(|id| *id != leader) {
-                voters.remove(&extra);
-            }
-        }
-        self.raft.voters = voters;
     }
 
     /// Repairs all faults and stops injecting new ones.

@@ -32,7 +32,7 @@ impl World {
     /// Takes the steps that Raft's leader and the new nodes take in the background.
     pub(super) fn advance_member_changes(&mut self) {
         let leader = self.raft.leader;
-        if self.has_odd_voters || self.raft.latest().replication_config.is_none() || !self.has_majority(leader) {
+        if self.raft.latest().replication_config.is_none() || !self.has_majority(leader) {
             return;
         }
         for id in self.member_changes.copying_files.clone() {
@@ -218,10 +218,6 @@ fn run(change: Change, size: u64, seed: u64, mutant: Option<Mutant>, traced: boo
     if change == Change::ReplaceDead {
         world.join();
     }
-    if mutant == Some(Mutant::OddVoters) {
-        world.has_odd_voters = true;
-        world.update_voters();
-    }
     let delay = world.rng.between(20, 1500);
     world.run_for(delay);
     let members = world.members();
@@ -276,7 +272,7 @@ fn a_node_that_has_not_copied_the_data_affects_nothing() {
 fn the_nodes_that_remain_after_a_removal_keep_two_copies() {
     check(Change::RemoveRunning, 2..=5);
     check(Change::RemoveDead, 3..=5);
-    assert_caught(Mutant::OddVoters, Change::RemoveDead, "single copy");
+    assert_caught(Mutant::ShrinkToPrimary, Change::RemoveDead, "single copy");
 }
 
 #[test]
@@ -292,4 +288,88 @@ fn a_cluster_serves_again_after_a_failure_while_a_dead_node_is_replaced() {
         Change::ReplaceDead,
         "majority does not serve",
     );
+}
+
+/// Cuts the primary and a new node off from the old standbys, just after the primary has begun to count the new node.
+fn partition_during_replacement(seed: u64, mutant: Option<Mutant>) -> Option<String> {
+    let mut world = World::with_data_nodes(seed, 3, mutant, false);
+    assert!(world.run_until_healthy(BOOTSTRAP_TIMEOUT_MS), "seed {seed}");
+    world.checks.may_report_loss = true;
+    let primary = world.primary();
+    let mut standbys = world.members();
+    standbys.retain(|id| *id != primary);
+    world.elect(standbys[0]);
+    let epoch = world.raft.latest().last_epoch;
+    let new = world.replace(standbys[1]).unwrap();
+    let deadline = world.now + RECOVERY_TIMEOUT_MS;
+    while world.peek(primary).promise.epoch <= epoch {
+        assert!(world.now < deadline, "seed {seed}: {}", world.summary());
+        world.step();
+    }
+    for standby in standbys {
+        world.cut_between(primary, standby, true);
+        world.cut_between(new, standby, true);
+    }
+    world.run_for(5000);
+    world.heal_all();
+    assert!(
+        world.run_until_healthy(RECOVERY_TIMEOUT_MS),
+        "seed {seed}: {}",
+        world.summary()
+    );
+    world.checks.violation
+}
+
+#[test]
+fn a_commit_needs_the_old_members_until_their_change_is_committed() {
+    conclave_testkit_simulation::run_seeds(SEEDS, |seed| {
+        assert_eq!(partition_during_replacement(seed, None), None, "seed {seed}");
+    });
+    let is_caught = (0..SEEDS).any(|seed| partition_during_replacement(seed, Some(Mutant::IgnoreOldMembers)).is_some());
+    assert!(is_caught, "IgnoreOldMembers is not caught in {SEEDS} seeds");
+}
+
+/// Returns a stopped cluster of an even size, as release 5 stored it: its last node streams, but is no quorum member.
+fn cluster_with_learner(seed: u64, size: u64) -> World {
+    let mut world = World::with_data_nodes(seed, size - 1, None, false);
+    assert!(world.run_until_healthy(BOOTSTRAP_TIMEOUT_MS), "seed {seed}");
+    world.join();
+    let learner = NodeId(size);
+    while !world.peek(learner).observation.streaming {
+        assert!(world.now < 2 * BOOTSTRAP_TIMEOUT_MS, "seed {seed}: {}", world.summary());
+        world.step();
+    }
+    for id in world.members() {
+        world.node(id).cut_power();
+    }
+    world.member_changes = Members::default();
+    world.raft.voters.remove(&learner);
+    assert!(!world.data_nodes().holders.contains(&learner), "seed {seed}");
+    world
+}
+
+#[test]
+fn the_learner_of_an_old_cluster_becomes_a_quorum_member() {
+    conclave_testkit_simulation::run_seeds(SEEDS, |seed| {
+        for size in [2, 4] {
+            let mut world = cluster_with_learner(seed, size);
+            world.heal_all();
+            // Only a quorum member can take over from a damaged primary.
+            let primary = world.primary();
+            let is_damaged = seed.is_multiple_of(4);
+            if is_damaged {
+                world.node(primary).damaged = true;
+                world.run_for(20_000);
+                assert_ne!(world.primary(), primary, "seed {seed}: {}", world.summary());
+            }
+            assert!(
+                world.run_until_healthy(RECOVERY_TIMEOUT_MS),
+                "seed {seed}: {}",
+                world.summary()
+            );
+            assert_eq!(world.data_nodes().holders.len() as u64, size, "seed {seed}");
+            world.require_service();
+            assert_eq!(world.checks.violation, None, "seed {seed}");
+        }
+    });
 }

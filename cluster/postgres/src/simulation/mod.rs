@@ -52,7 +52,6 @@ struct Outcome {
 
 fn run(seed: u64, mutant: Option<Mutant>, traced: bool) -> Outcome {
     let mut world = match seed % 7 {
-        0 => World::with_odd_voters(seed, mutant, traced),
         1 => World::with_data_nodes(seed, 2, mutant, traced),
         2 => World::with_data_nodes(seed, 4, mutant, traced),
         _ => World::new(seed, mutant, traced),
@@ -78,7 +77,7 @@ fn run(seed: u64, mutant: Option<Mutant>, traced: bool) -> Outcome {
         }
         world.step();
     }
-    if !world.has_odd_voters && world.checks.violation.is_none() {
+    if world.checks.violation.is_none() {
         world.require_service_from_a_majority();
     }
     world.heal_all();
@@ -160,7 +159,7 @@ impl World {
         if self.raft.voters.contains(&config.primary) && config.quorum_members != self.raft.voters {
             return false;
         }
-        if !self.has_odd_voters && config.quorum_members != self.current_members().all {
+        if config.quorum_members != self.current_members().all {
             return false;
         }
         let primary = self.peek(config.primary);

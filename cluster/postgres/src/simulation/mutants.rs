@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use conclave_cluster_state::database::DatabaseCommand;
+use conclave_cluster_state::database::{ChangeKind, DatabaseCommand};
 use conclave_status::details::DatabaseCopy;
 
 use super::world::Mutant;
@@ -36,6 +36,9 @@ pub(super) fn corrupt(mutant: Option<Mutant>, view: &CoordinatorView<'_>, action
     let Some(mutant) = mutant else { return };
     if mutant == Mutant::WaitForOldMembers {
         actions.retain(|action| !matches!(action, Action::Propose(DatabaseCommand::AddMember { .. })));
+    }
+    if mutant == Mutant::ShrinkToPrimary && view.members.leaving.is_some() {
+        shrink_to_primary(view, actions);
     }
     let Some((config, change)) = view
         .database
@@ -90,5 +93,16 @@ pub(super) fn corrupt(mutant: Option<Mutant>, view: &CoordinatorView<'_>, action
     };
     if let (Some(action), Some(wrong)) = (actions.iter_mut().find(|action| is_choice(action)), wrong) {
         *action = wrong;
+    }
+}
+
+fn shrink_to_primary(view: &CoordinatorView<'_>, actions: &mut [Action]) {
+    let primary = view.database.replication_config.as_ref().map(|config| config.primary);
+    for action in actions {
+        if let Action::Propose(DatabaseCommand::Claim { kind, .. }) = action
+            && let ChangeKind::QuorumMembers(members) = kind
+        {
+            members.retain(|id| Some(*id) == primary);
+        }
     }
 }

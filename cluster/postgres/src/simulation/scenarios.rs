@@ -5,7 +5,7 @@ use conclave_cluster_state::database::DatabaseCommand;
 
 use super::BOOTSTRAP_TIMEOUT_MS;
 use super::world::World;
-use crate::coordinator::{Action, CoordinatorView, MemberRule, NodeObservation, decide};
+use crate::coordinator::{Action, CoordinatorView, NodeObservation, decide};
 
 const SEEDS: u64 = 25;
 /// Simulated time in which a fault must have been detected and healed.
@@ -54,7 +54,7 @@ impl World {
         let actions = decide(&CoordinatorView {
             me: self.primary(),
             database: self.raft.latest(),
-            member_rule: MemberRule::DataNodes(&self.current_members()),
+            members: &self.current_members(),
             nodes: &self.members().into_iter().map(observe).collect(),
             change_age_ms: HEALING_MS,
             policy: &self.policy,
@@ -205,26 +205,5 @@ fn damaged_nodes_are_rebuilt_from_an_intact_one() {
         assert_eq!(world.primary(), intact, "seed {seed}");
         assert!(world.damaged_nodes().is_empty(), "seed {seed}: {}", world.summary());
         world.assert_accepts_writes(seed);
-    });
-}
-
-#[test]
-fn a_node_can_be_replaced_while_the_primary_is_damaged() {
-    for_each_cluster(|world, seed| {
-        // In version 5, only one of two nodes is a voter and a quorum member.
-        world.has_odd_voters = true;
-        let damaged = world.primary();
-        world.elect(damaged);
-        world.raft.voters = [damaged].into();
-        let standbys: Vec<NodeId> = world.members().into_iter().filter(|id| *id != damaged).collect();
-        world.run_for(HEALING_MS);
-        standbys[1..].iter().for_each(|id| world.remove_node(*id));
-        world.node(damaged).damaged = true;
-        world.join();
-        world.raft.voters = world.members().into_iter().collect();
-        world.run_for(2 * HEALING_MS);
-        assert_eq!(world.primary(), standbys[0], "seed {seed}: {}", world.summary());
-        assert!(world.damaged_nodes().is_empty(), "seed {seed}");
-        assert!(world.run_until_healthy(HEALING_MS), "seed {seed}: {}", world.summary());
     });
 }

@@ -149,7 +149,6 @@ mutants! {
     detects_commit_with_too_few_acknowledgements: FewerAcks in 0..2000;
     detects_early_following_without_comparison: FollowEarlyUnchecked in 0..2000;
     detects_serving_before_probe_commit: ServeBeforeProbe in 0..2000;
-    detects_quorum_change_that_ignores_old_members: IgnoreOldMembers in 11364..20000;
     detects_configuration_committed_before_primary_serves: CommitEarly in 299..2000;
     detects_probe_commit_before_quorum_is_reloaded: TrustReload in 504..6000;
     detects_client_access_after_server_crash: OpenAfterCrash in 157..2000;

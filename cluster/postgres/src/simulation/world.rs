@@ -55,8 +55,8 @@ pub(super) enum Mutant {
     DiscardLostWrites,
     /// A late node takes all WAL beyond its stored position for unacknowledged.
     DiscardUncertainWal,
-    /// One of two nodes stops counting, as in version 5.
-    OddVoters,
+    /// A removal that should leave two quorum members leaves only the primary.
+    ShrinkToPrimary,
     /// A new node cannot complete a quorum without the consent of the members that are down.
     WaitForOldMembers,
 }
@@ -109,8 +109,6 @@ pub(super) struct World {
     pub(super) wal: Wal,
     pub(super) nodes: Vec<Node>,
     pub(super) raft: Raft,
-    /// Whether the members follow the rule of version 5.
-    pub(super) has_odd_voters: bool,
     /// The changes among the members. [`World::current_members`] adds the members themselves.
     pub(super) member_changes: Members,
     /// The directed links that are down.
@@ -153,36 +151,24 @@ macro_rules! note {
 pub(super) use note;
 
 impl World {
-    /// Returns a cluster of the given size in which every node with the data counts.
+    /// Returns a cluster of the given size.
     pub(super) fn with_data_nodes(seed: u64, size: u64, mutant: Option<Mutant>, traced: bool) -> Self {
         Self {
             nodes: (1..=size).map(|id| Node::new(NodeId(id))).collect(),
-            raft: Raft::new(NodeId(1)),
-            has_odd_voters: false,
-            ..Self::with_odd_voters(seed, mutant, traced)
+            ..Self::new(seed, mutant, traced)
         }
     }
 
     /// Returns a cluster of one, three or five nodes.
     pub(super) fn new(seed: u64, mutant: Option<Mutant>, traced: bool) -> Self {
-        let size = Self::with_odd_voters(seed, mutant, traced).nodes.len();
-        Self::with_data_nodes(seed, size as u64, mutant, traced)
-    }
-
-    /// Returns a cluster of one, three or five nodes whose upgrade from version 5 has not been finalized.
-    pub(super) fn with_odd_voters(seed: u64, mutant: Option<Mutant>, traced: bool) -> Self {
         let mut rng = Rng::new(seed);
         let size = rng.pick(&[1, 3, 3, 3, 3, 5]).unwrap_or(3);
-        let nodes: Vec<Node> = (1..=size).map(|id| Node::new(NodeId(id))).collect();
-        let mut raft = Raft::new(NodeId(1));
-        raft.voters = nodes.iter().map(|node| node.id).collect();
         Self {
             rng,
             now: 0,
             wal: Wal::new(),
-            nodes,
-            raft,
-            has_odd_voters: true,
+            nodes: (1..=size).map(|id| Node::new(NodeId(id))).collect(),
+            raft: Raft::new(NodeId(1)),
             member_changes: Members::default(),
             cut_links: BTreeSet::new(),
             blocked_ports: BTreeSet::new(),

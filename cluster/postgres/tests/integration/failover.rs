@@ -6,7 +6,7 @@ use conclave_cluster_state::database::DatabaseCommand;
 use conclave_cluster_state::{Command, NodeId};
 use conclave_postgres::coordinator::Role;
 
-use crate::node::{Node, primary_of, start_cluster, start_cluster_with_version, wait, wait_until_healthy};
+use crate::node::{Node, Setup, primary_of, start_cluster, start_cluster_with, wait, wait_until_healthy};
 
 const SEGMENT_BYTES_SQL: &str = "SELECT setting FROM pg_settings WHERE name = 'wal_segment_size'";
 
@@ -67,8 +67,8 @@ fn failover_keeps_acknowledged_commits_and_old_primary_rejoins() {
 }
 
 #[test]
-fn a_cluster_that_admits_version_0_4_fails_over_with_large_segments() {
-    let (_root, nodes) = start_cluster_with_version(4);
+fn a_cluster_with_large_segments_fails_over() {
+    let (_root, nodes) = start_cluster_with(Setup::large_segments());
     assert_eq!(nodes[0].execute(SEGMENT_BYTES_SQL).unwrap(), [16 << 20]);
     check_failovers(nodes);
 }

@@ -30,6 +30,32 @@ pub(crate) struct Node {
     pub(crate) dir: PathBuf,
     pub(crate) ports: Ports,
     password: String,
+    setup: Setup,
+}
+
+/// The options of a node's database that tests vary.
+#[derive(Clone)]
+pub(crate) struct Setup {
+    pub(crate) bin_dir: Option<PathBuf>,
+    pub(crate) segment_size: SegmentSize,
+}
+
+impl Default for Setup {
+    fn default() -> Self {
+        Self {
+            bin_dir: None,
+            segment_size: SegmentSize::SMALL,
+        }
+    }
+}
+
+impl Setup {
+    pub(crate) fn large_segments() -> Self {
+        Self {
+            segment_size: SegmentSize::LARGE,
+            ..Self::default()
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -67,6 +93,11 @@ impl Ports {
 
 impl Node {
     pub(crate) fn start(dir: PathBuf, ports: Ports) -> Self {
+        Self::start_with(dir, ports, Setup::default())
+    }
+
+    fn start_with(dir: PathBuf, ports: Ports, setup: Setup) -> Self {
+        let Setup { bin_dir, segment_size } = setup.clone();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -93,11 +124,11 @@ impl Node {
             let account = Account::for_children("postgres").unwrap();
             let options = DatabaseOptions {
                 data_dir,
-                bin_dir: None,
+                bin_dir,
                 account,
                 identity,
                 archive_timeout: None.into(),
-                segment_size: SegmentSize::SMALL,
+                segment_size,
                 verify_interval: None,
                 disk_wait: conclave_runtime::WaitTimer::default(),
                 proxy,
@@ -116,6 +147,7 @@ impl Node {
             dir,
             ports,
             password: manager_password,
+            setup,
         }
     }
 
@@ -136,7 +168,7 @@ impl Node {
 
     /// Starts the manager again after [`Self::kill_manager`]. It adopts PostgreSQL if that is still running.
     pub(crate) fn start_manager(&mut self) {
-        let mut started = Self::start(self.dir.clone(), self.ports);
+        let mut started = Self::start_with(self.dir.clone(), self.ports, self.setup.clone());
         std::mem::swap(self, &mut started);
         // Dropping the old value would kill PostgreSQL.
         std::mem::forget(started);
@@ -252,7 +284,7 @@ fn name(number: usize) -> String {
     format!("node{number}")
 }
 
-fn bootstrap_node(root: &Path, cluster_version: u32) -> Node {
+fn bootstrap_node(root: &Path, setup: Setup) -> Node {
     let dir = root.join(name(1));
     let ports = Ports::free();
     let options = BootstrapOptions {
@@ -260,10 +292,10 @@ fn bootstrap_node(root: &Path, cluster_version: u32) -> Node {
         node_name: name(1),
         address: "127.0.0.1".into(),
         ports: ports.to_node_ports(),
-        settings: [CLUSTER_VERSION.entry(&cluster_version)].into(),
+        settings: [CLUSTER_VERSION.entry(&conclave_types::CLUSTER_VERSION)].into(),
     };
     bootstrap_cluster(&options).unwrap();
-    Node::start(dir, ports)
+    Node::start_with(dir, ports, setup)
 }
 
 fn join_node(root: &Path, member: &Node, number: usize) -> Node {
@@ -287,7 +319,7 @@ fn join_node(root: &Path, member: &Node, number: usize) -> Node {
         admin.propose(COPYING_FILES.of(id).clear()).await
     };
     member.runtime().block_on(joining).unwrap();
-    Node::start(dir, ports)
+    Node::start_with(dir, ports, member.setup.clone())
 }
 
 fn quorum_size(node: &Node) -> usize {
@@ -312,11 +344,11 @@ pub(crate) fn primary_of(node: &Node) -> Option<NodeId> {
 
 /// Starts three nodes and creates the table `t`. The first node is the primary.
 pub(crate) fn start_cluster() -> (TempDir, [Node; 3]) {
-    start_cluster_with_version(conclave_types::CLUSTER_VERSION)
+    start_cluster_with(Setup::default())
 }
 
-/// A cluster of version 4 has WAL segments of 16 MiB.
-pub(crate) fn start_cluster_with_version(cluster_version: u32) -> (TempDir, [Node; 3]) {
+/// Starts a cluster of one node and creates the table `t`.
+pub(crate) fn start_single_node(setup: Setup) -> (TempDir, Node) {
     let log = std::env::var("CONCLAVE_LOG").unwrap_or_else(|_| "warn,openraft=off".into());
     let _already_set = tracing_subscriber::fmt()
         .with_env_filter(log)
@@ -324,7 +356,7 @@ pub(crate) fn start_cluster_with_version(cluster_version: u32) -> (TempDir, [Nod
         .try_init();
     let root = tempfile::Builder::new().prefix("cpg").tempdir().unwrap();
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-    let one = bootstrap_node(root.path(), cluster_version);
+    let one = bootstrap_node(root.path(), setup);
     wait("the manager's role", || {
         one.runtime().block_on(one.database.set_up_manager_role()).is_ok()
     });
@@ -332,6 +364,11 @@ pub(crate) fn start_cluster_with_version(cluster_version: u32) -> (TempDir, [Nod
         one.execute("CREATE TABLE IF NOT EXISTS t (n bigint PRIMARY KEY)")
             .is_ok()
     });
+    (root, one)
+}
+
+pub(crate) fn start_cluster_with(setup: Setup) -> (TempDir, [Node; 3]) {
+    let (root, one) = start_single_node(setup);
     let two = join_node(root.path(), &one, 2);
     let three = join_node(root.path(), &one, 3);
     wait("three quorum members", || {

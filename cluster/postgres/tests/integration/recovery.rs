@@ -7,7 +7,7 @@ use conclave_cluster_state::settings::POSTGRES_PARAMETER;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::Mode;
 
-use crate::node::{Node, start_cluster, start_cluster_with_version, wait};
+use crate::node::{Node, Setup, start_cluster, start_cluster_with, wait};
 
 /// Long enough for the driver to check a standby that makes no progress several times.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
@@ -154,17 +154,17 @@ fn restarted_manager_does_not_replace_a_copy_that_has_never_started() {
 
 #[test]
 fn standby_whose_recovery_needs_removed_wal_is_cloned() {
-    check_clone_after_removed_wal(conclave_types::CLUSTER_VERSION);
+    check_clone_after_removed_wal(Setup::default());
 }
 
 #[test]
 #[ignore = "extended suite `full`; the test above covers small segments"]
 fn standby_with_large_segments_is_cloned() {
-    check_clone_after_removed_wal(4);
+    check_clone_after_removed_wal(Setup::large_segments());
 }
 
-fn check_clone_after_removed_wal(cluster_version: u32) {
-    let (_root, [primary, _other, mut standby]) = start_cluster_with_version(cluster_version);
+fn check_clone_after_removed_wal(setup: Setup) {
+    let (_root, [primary, _other, mut standby]) = start_cluster_with(setup);
     shut_down(&mut standby);
     let needed_segments = wal_segments(&standby);
     let last_needed = wal_segments(&primary).pop().unwrap();

@@ -11,7 +11,7 @@ use conclave_runtime::account::Account;
 use nix::sys::signal::{Signal, kill};
 
 use crate::failover::switch_over;
-use crate::node::{Node, primary_of, start_cluster, start_cluster_with_version, wait, wait_until_healthy};
+use crate::node::{Node, Setup, primary_of, start_cluster, start_cluster_with, wait, wait_until_healthy};
 
 /// Stops the manager and all processes of the server without a checkpoint.
 fn power_off(node: &mut Node) {
@@ -191,18 +191,18 @@ fn a_record_from_before_a_copy_is_no_evidence_of_lost_writes() {
 
 #[test]
 fn a_late_third_node_keeps_and_reports_lost_writes() {
-    check_lost_writes(conclave_types::CLUSTER_VERSION);
+    check_lost_writes(Setup::default());
 }
 
 #[test]
 #[ignore = "extended suite `full`; the test above covers small segments"]
 fn lost_writes_with_large_segments_are_kept() {
-    check_lost_writes(4);
+    check_lost_writes(Setup::large_segments());
 }
 
-fn check_lost_writes(cluster_version: u32) {
+fn check_lost_writes(setup: Setup) {
     const LOST_ROW: i64 = 424_242;
-    let (root, [mut one, mut two, mut three]) = start_cluster_with_version(cluster_version);
+    let (root, [mut one, mut two, mut three]) = start_cluster_with(setup);
     insert(&one, 1);
     pause_failover(&one);
     power_off(&mut two);

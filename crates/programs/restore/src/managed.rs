@@ -1,6 +1,6 @@
 //! The steps of a restore for a database that the nodes run. It is recovered in a working directory.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use conclave_backup::plan::Target;
 use conclave_backup::state::Snapshot;
 use conclave_backup::{RecoveredServer, RestoreOptions, RestoreSource, RestoredDatabase};
@@ -115,13 +115,6 @@ impl Database for ManagedDatabase {
     async fn recover(&mut self, restore: &Restore<'_>, stopped: &StoppedNode) -> Result<&RecoveredStore> {
         let config = restore.config;
         let backup = &self.source.manifest;
-        ensure!(
-            backup.segment_size.is_supported_by(stopped.state().cluster_version()),
-            "backup {} has WAL segments of {} MiB, which version 0.4 cannot use, and this cluster still admits that \
-             version. Finalize its upgrade first, or restore on a new node",
-            backup.id,
-            backup.segment_size.mebibytes()
-        );
         let identity = identity(config)?;
         let database = open_database(config)?;
         let options = RestoreOptions {
