@@ -72,6 +72,7 @@ impl DatabaseError {
             Some(db) if *db.code() == SqlState::CANNOT_CONNECT_NOW => {
                 Self::NotAcceptingConnections(db.message().to_owned())
             }
+            _ if is_backlog_full(&error) => Self::Timeout("connecting to the server"),
             _ => Self::query("connect")(error),
         }
     }
@@ -83,5 +84,38 @@ impl DatabaseError {
                 .map_or_else(|| error.to_string(), |db| db.message().to_owned());
             Self::Query { what, reason }
         }
+    }
+}
+
+/// Returns whether a Unix socket has too many waiting connections. Its server is running, but does not accept them.
+fn is_backlog_full(error: &tokio_postgres::Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<std::io::Error>());
+    cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::WouldBlock)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{UnixSocket, UnixStream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_full_backlog_is_a_timeout_and_a_closed_socket_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(".s.PGSQL.5432");
+        let socket = UnixSocket::new_stream().unwrap();
+        socket.bind(&path).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let _waiting = UnixStream::connect(&path).await.unwrap();
+        let mut config = tokio_postgres::Config::new();
+        config.host_path(dir.path()).user("conclave");
+        let connect = async || {
+            let error = config.connect(tokio_postgres::NoTls).await.err().unwrap();
+            DatabaseError::connect(error)
+        };
+
+        assert!(matches!(connect().await, DatabaseError::Timeout(_)));
+        drop(listener);
+        assert!(matches!(connect().await, DatabaseError::Query { .. }));
     }
 }

@@ -31,7 +31,7 @@ pub(crate) use trigger::failover_trigger;
 /// first unanswered request. That request is a long poll, so a healthy driver may use part of this time.
 pub(crate) const UNRESPONSIVE_TIMEOUT_MS: u64 = 800;
 /// How long the server of a reachable primary may be down before a failover starts. With zero, the gap between the
-/// start of a process and its first connection would trigger a failover.
+/// start of a process and its first connection would trigger a failover. A slow server is not down: see [`is_hung`].
 const SERVER_DOWN_TIMEOUT_MS: u64 = 300;
 /// Timeout for the promotion of a candidate, after which the failover restarts in a new epoch.
 const PROMOTION_TIMEOUT_MS: u64 = 10_000;

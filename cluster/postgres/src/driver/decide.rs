@@ -77,7 +77,7 @@ pub(crate) struct DriverView<'a> {
     pub(crate) is_only_node: bool,
     /// The desired state.
     pub(crate) goal: &'a Goal,
-    /// The server's state, or `None` if it is not running or does not respond.
+    /// The server's state, or `None` if it is not running or does not accept connections yet.
     pub(crate) server: Option<&'a ServerState>,
     /// Whether the server process exists.
     pub(crate) running: bool,
@@ -102,6 +102,16 @@ pub(crate) struct DriverView<'a> {
     pub(crate) database: &'a DatabaseState,
     /// Monotonic time since an arbitrary start.
     pub(crate) now: Duration,
+}
+
+/// The result of the driver's status query.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum QueryOutcome {
+    Answered,
+    /// The server has exited, or it has refused a new connection or that connection's query.
+    Stopped,
+    /// The server's process exists, but the query timed out or an existing session was closed.
+    Inconclusive,
 }
 
 /// The driver's next step.
@@ -145,6 +155,8 @@ pub(crate) enum Step {
 pub(crate) struct DriverState {
     /// The epoch whose probe commit the quorum has acknowledged.
     pub(crate) serving: Option<u64>,
+    /// Whether the server has answered a status query, and has not stopped since.
+    is_server_up: bool,
     /// The most recently verified quorum.
     verified_quorum: SyncQuorum,
     /// The quorum that all processes of the running server are known to have loaded.
@@ -177,6 +189,20 @@ impl DriverState {
             acknowledged,
             ..Self::default()
         }
+    }
+
+    pub(crate) fn record_query(&mut self, outcome: QueryOutcome) {
+        match outcome {
+            QueryOutcome::Answered => self.is_server_up = true,
+            QueryOutcome::Stopped => self.is_server_up = false,
+            QueryOutcome::Inconclusive => {}
+        }
+    }
+
+    /// Returns whether the server counts as running, even if it has not answered the last query. The driver then
+    /// keeps its observation and its gates, and takes no step. The coordinator decides whether such a server hangs.
+    pub(crate) fn is_server_up(&self) -> bool {
+        self.is_server_up
     }
 
     /// Builds the observation for the coordinator.

@@ -26,6 +26,7 @@ pub(crate) mod server_settings;
 pub(crate) mod session;
 mod settings_sync;
 mod start_check;
+mod status_query;
 mod stream_check;
 mod task;
 mod timelines;
@@ -204,6 +205,7 @@ impl Driver {
             new_segment_size: options.segment_size,
             session: None,
             expects_server: false,
+            last_postmaster: None,
             recovery: None,
             driver_state,
             draining: None,

@@ -18,6 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const SESSION_LIFETIME: Duration = Duration::from_secs(10);
 const DISK_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(3);
 const WAL_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(4);
+const STATUS_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(4);
 const SERVER_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(10);
 /// A server that hangs for this long is killed, so that the driver starts it again.
 const KILL_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(30);
@@ -31,6 +32,8 @@ pub(super) struct Waits {
     pub(super) disk: WaitTimer,
     /// A write or sync of the WAL, which may be on another disk.
     wal: WaitTimer,
+    /// The driver's status query of a server that has answered it before.
+    pub(super) status: WaitTimer,
     /// A new connection and a query.
     response: WaitTimer,
     /// The receipt or the replay of WAL on a standby that is connected to its primary.
@@ -50,6 +53,7 @@ impl Waits {
         let probes = [
             ("a sync of the data disk", &self.disk, DISK_TIMEOUT),
             ("a write of the WAL", &self.wal, WAL_TIMEOUT),
+            ("a query of the server's state", &self.status, STATUS_TIMEOUT),
             ("a new connection", &self.response, SERVER_TIMEOUT),
             ("the replication of WAL", &self.replication, SERVER_TIMEOUT),
         ];
@@ -62,7 +66,8 @@ impl Waits {
 
     pub(super) fn stall(&self) -> Stall {
         // An idle standby waits between two keepalive messages, which does not show that its node is slow.
-        let slowest = self.disk.slowest().max(self.wal.slowest()).max(self.response.slowest());
+        let timers = [&self.disk, &self.wal, &self.status, &self.response];
+        let slowest = timers.into_iter().map(WaitTimer::slowest).max().unwrap_or_default();
         Stall {
             hung_seconds: self.hung().map_or(0, |(_, wait)| wait.as_secs()),
             slowest_seconds: slowest.as_secs(),

@@ -15,8 +15,8 @@ use super::layout::{COPY_PORT, LOCAL_PORT, Layout};
 use crate::{DatabaseError, RESERVED_USERS, SUPERUSER, SegmentSize};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for the driver's status query. A server that does not respond in time is not considered healthy.
-const OBSERVE_TIMEOUT: FailureTimeout = FailureTimeout::from_millis(500);
+/// Timeout for the driver's status query, after which the driver tries a new connection.
+const OBSERVE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 /// Timeout for the queries that only read the server's memory.
 const QUERY_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(5);
 /// The sessions that are kept free for superusers, the driver and backups.
@@ -234,8 +234,7 @@ impl Session {
             .password(password)
             .dbname(database)
             .application_name("conclave driver")
-            .options("-c statement_timeout=0")
-            .connect_timeout(CONNECT_TIMEOUT);
+            .options("-c statement_timeout=0");
         let connecting = config.connect(NoTls);
         let (client, connection) = tokio::time::timeout(CONNECT_TIMEOUT, connecting)
             .await

@@ -9,17 +9,16 @@ use std::time::Duration;
 
 use conclave_cluster_state::database::{ChangeKind, DatabaseState};
 use conclave_cluster_state::{NodeCondition, NodeId};
-use conclave_runtime::process::StartGuard;
+use conclave_runtime::process::{Process, StartGuard};
 use conclave_runtime::{Backoff, FailureTimeout, Shutdown, Tasks, allow_blocking, progress};
 use tokio::time::Instant;
 
-use super::decide::{DriverState, DriverView, Gates, Step, early_stream_end};
+use super::decide::{DriverState, DriverView, Gates, QueryOutcome, Step, early_stream_end};
 use super::epoch_promise::Goal;
 use super::programs::{Programs, ShutdownMode};
 use super::server_settings::SyncQuorum;
 use super::session::{ServerState, Session};
 use super::settings_sync::SettingsSync;
-use super::stream_check::ServerSample;
 use super::{Shared, kept_data, repair};
 use crate::network::MIN_PROMOTION_TIME;
 use crate::{DatabaseError, SegmentSize};
@@ -54,6 +53,8 @@ pub(super) struct DriverTask {
     pub(super) session: Option<Session>,
     /// Whether the server should be running, because the driver has started or seen it and has not stopped it since.
     pub(super) expects_server: bool,
+    /// The postmaster that the last status query found.
+    pub(super) last_postmaster: Option<Process>,
     /// Shows the server as starting in the status while it recovers.
     pub(super) recovery: Option<StartGuard>,
     pub(super) driver_state: DriverState,
@@ -70,7 +71,10 @@ impl DriverTask {
         let (goal, promised_epoch) = self.shared.goal();
         self.shared.close_gates(&goal);
         self.open_upstream(&goal, promised_epoch);
-        let server_state = self.view().await;
+        let server_state = shutdown.run_until(self.view()).await?;
+        if server_state.is_none() && self.driver_state.is_server_up() {
+            return Some(FAST_TICK);
+        }
         let database = self.shared.database_state();
         let view = self.build_view(&goal, server_state.as_ref(), &database);
         self.publish_observation(&view, promised_epoch);
@@ -162,61 +166,6 @@ impl DriverTask {
             *old = text;
             changed
         });
-    }
-
-    /// Queries the server's state. Returns `None` if it is not running or does not respond.
-    pub(super) async fn view(&mut self) -> Option<ServerState> {
-        let wal_requests = *self.shared.wal_requests.borrow();
-        let Some(postmaster) = self.programs.postmaster() else {
-            self.recovery = None;
-            self.session = None;
-            if std::mem::take(&mut self.expects_server) {
-                let reason = format!("postgres exited; see {}", self.programs.layout.log_file().display());
-                self.shared.starts.record_failure(reason);
-            }
-            return None;
-        };
-        self.expects_server = true;
-        if self.session.is_none() {
-            let connected = Session::connect(&self.programs.layout, self.programs.password.expose(), "postgres").await;
-            let is_starting = match connected {
-                Err(DatabaseError::NotAcceptingConnections(_)) => {
-                    self.shared.sample.send_replace(ServerSample {
-                        wal_requests,
-                        state: None,
-                    });
-                    true
-                }
-                Err(DatabaseError::Timeout(_)) => postmaster.is_runnable().await,
-                _ => false,
-            };
-            if !is_starting {
-                self.recovery = None;
-            } else if self.recovery.is_none() {
-                self.recovery = Some(self.shared.starts.starting());
-            }
-            let (session, connection_closed) = connected.ok()?;
-            let shared = Arc::clone(&self.shared);
-            Tasks::new("database driver").spawn("local session", async move {
-                connection_closed.await;
-                shared.wake.notify_one();
-            });
-            self.session = Some(session);
-            self.settings_sync.invalidate();
-            self.shared.starts.record_ready();
-        }
-        match self.session.as_ref()?.server_state().await {
-            Ok(server_state) => {
-                let state = Some(server_state.clone());
-                self.shared.sample.send_replace(ServerSample { wal_requests, state });
-                Some(server_state)
-            }
-            Err(error) => {
-                tracing::debug!(%error, "the local server is not responding");
-                self.session = None;
-                None
-            }
-        }
     }
 
     pub(super) fn publish_observation(&mut self, view: &DriverView<'_>, promised_epoch: u64) {
@@ -339,6 +288,7 @@ impl DriverTask {
 
     /// Stops the server on purpose, which does not count as a failure.
     pub(super) async fn stop(&mut self, mode: ShutdownMode, timeout: Duration) -> Result<(), DatabaseError> {
+        self.record_query(QueryOutcome::Stopped);
         self.expects_server = false;
         self.recovery = None;
         self.programs.stop(mode, timeout).await

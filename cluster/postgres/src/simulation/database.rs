@@ -106,11 +106,12 @@ impl World {
     /// Advances a server's background activity.
     pub(super) fn run_server(&mut self, id: NodeId) {
         let now = self.now;
+        self.node(id).end_expired_stall(now);
         let is_attached =
             |world: &Self, receiver: &Receiver| world.is_attached(receiver.from, receiver.incarnation, id);
         match &self.peek(id).server {
             Server::Off => {}
-            _ if self.peek(id).is_disk_hung() => {}
+            _ if !self.peek(id).can_work() => {}
             Server::Recovery(recovery) => {
                 let alive = recovery
                     .receiver
@@ -243,7 +244,7 @@ impl World {
     pub(super) fn replicate(&mut self) {
         for index in 0..self.nodes.len() {
             let id = self.nodes[index].id;
-            if !matches!(self.nodes[index].server, Server::Recovery(_)) {
+            if !matches!(self.nodes[index].server, Server::Recovery(_)) || self.nodes[index].is_server_stalled() {
                 continue;
             }
             self.connect_receiver(id);
@@ -432,7 +433,7 @@ impl World {
         let (Server::Primary(server), Some(data)) = (&node.server, &node.data) else {
             return;
         };
-        if now < server.ready {
+        if now < server.ready || node.is_server_stalled() {
             return;
         }
         let visible = server.visible;

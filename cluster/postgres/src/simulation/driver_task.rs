@@ -10,12 +10,14 @@ use super::node::{CopyJob, Job, Node, TaskState};
 use super::server::{Primary, Server, name};
 use super::world::{Mutant, World, note};
 use crate::coordinator::DriverCommand;
-use crate::driver::decide::{DriverView, Gates, Step, early_stream_end};
+use crate::driver::decide::{DriverView, Gates, QueryOutcome, Step, early_stream_end};
 use crate::driver::epoch_promise::Goal;
 use crate::driver::repair;
 use crate::driver::server_settings::SyncQuorum;
+use crate::driver::session::ServerState;
 
 const PROBE_TIMEOUT_MS: u64 = 5000;
+const QUERY_TIMEOUT_MS: u64 = 2000;
 
 impl World {
     /// Accepts a command. The driver persists it and closes the gates before it responds.
@@ -82,20 +84,39 @@ impl World {
                     promised_epoch,
                 };
             }
+            TaskState::Observing { at, .. } if self.peek(id).is_server_stalled() && now < at + QUERY_TIMEOUT_MS => {}
             TaskState::Observing {
                 at,
                 goal,
                 promised_epoch,
             } if now >= at => self.view(id, &goal, promised_epoch),
-            TaskState::Working { at, job } if now >= at && !self.peek(id).is_disk_hung() => self.run_job(id, job),
+            TaskState::Working { at, job } if now >= at && self.peek(id).can_work() => self.run_job(id, job),
             _ => {}
         }
     }
 
+    fn query_server(&mut self, id: NodeId) -> Option<ServerState> {
+        let node = self.peek(id);
+        let server_state = node.server.server_state(&self.wal, node.data.as_ref(), self.now);
+        let outcome = match (&server_state, node.is_server_stalled()) {
+            (_, true) if self.mutant == Some(Mutant::TimeoutIsExit) => QueryOutcome::Stopped,
+            (_, true) => QueryOutcome::Inconclusive,
+            (Some(_), false) => QueryOutcome::Answered,
+            (None, false) => QueryOutcome::Stopped,
+        };
+        self.node(id).driver_state.record_query(outcome);
+        server_state.filter(|_| outcome == QueryOutcome::Answered)
+    }
+
     fn view(&mut self, id: NodeId, goal: &Goal, promised_epoch: u64) {
+        let server_state = self.query_server(id);
+        if server_state.is_none() && self.peek(id).driver_state.is_server_up() {
+            self.count("query timed out");
+            self.node(id).task = TaskState::Idle { at: self.now };
+            return;
+        }
         let node = &self.nodes[id.0 as usize - 1];
         let state = self.raft.state(node.applied);
-        let server_state = node.server.server_state(&self.wal, node.data.as_ref(), self.now);
         let restarts_in_place = matches!(self.mutant, Some(Mutant::RestartInPlace | Mutant::OpenAfterCrash));
         let mut observe_and_step = DriverView {
             me: id,

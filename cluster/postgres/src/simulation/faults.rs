@@ -134,6 +134,11 @@ impl World {
                 }
             }
             25 if self.has_gray_faults => self.toggle_gray_fault(id),
+            25 => {
+                let stalled = if self.rng.once_in(2) { members } else { vec![id] };
+                let duration = self.rng.between(200, 6000);
+                self.stall_servers(&stalled, duration);
+            }
             _ => {}
         }
     }
@@ -170,6 +175,18 @@ impl World {
     fn kill_server(&mut self, id: NodeId) {
         note!(self, "fault: the server of {id} is killed");
         self.node(id).stop_server();
+    }
+
+    /// Suspends the running servers of some nodes. Their managers keep working.
+    pub(super) fn stall_servers(&mut self, ids: &[NodeId], duration_ms: u64) {
+        note!(self, "fault: the servers of {ids:?} stall for {duration_ms} ms");
+        let period = self.now..self.now + duration_ms;
+        for id in ids {
+            let node = self.node(*id);
+            if node.server.is_running() {
+                node.server_stall.get_or_insert_with(|| period.clone());
+            }
+        }
     }
 
     fn kill_manager(&mut self, id: NodeId) {
@@ -304,6 +321,7 @@ impl World {
         for id in self.members() {
             (self.node(id).disk_full, self.node(id).disk_slow) = (false, false);
             (self.node(id).disk_hung_since, self.node(id).damaged) = (None, false);
+            self.node(id).server_stall = None;
             self.recover_manager(id);
         }
     }

@@ -1,6 +1,7 @@
 //! A simulated node: its manager with the production driver logic, its disk and its server.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use conclave_cluster_state::NodeId;
 use conclave_status::details::{RepairReason, Stall, WalPosition};
@@ -38,12 +39,14 @@ pub(super) struct Node {
     pub(super) disk_slow: bool,
     /// The time since which no write to the disk has completed.
     pub(super) disk_hung_since: Option<u64>,
-    /// The longest recent wait for the disk.
+    /// The longest recent wait for the disk or the server.
     pub(super) slowest_seconds: u64,
     /// Whether a page fails its checksum, which also fails every clone of this node.
     pub(super) damaged: bool,
     // State of the server process.
     pub(super) server: Server,
+    /// The period in which the server's processes do nothing, while they are in it.
+    pub(super) server_stall: Option<Range<u64>>,
     /// Counter that increases whenever the server starts or stops.
     pub(super) incarnation: u64,
     // State in the manager's memory.
@@ -141,6 +144,7 @@ impl Node {
             slowest_seconds: 0,
             damaged: false,
             server: Server::Off,
+            server_stall: None,
             incarnation: 0,
             applied: 0,
             confirmed: false,
@@ -164,11 +168,29 @@ impl Node {
         self.disk_hung_since.is_some()
     }
 
+    pub(super) fn is_server_stalled(&self) -> bool {
+        self.server_stall.is_some()
+    }
+
+    /// Returns whether the server and the driver's steps can make progress.
+    pub(super) fn can_work(&self) -> bool {
+        !self.is_disk_hung() && !self.is_server_stalled()
+    }
+
+    pub(super) fn end_expired_stall(&mut self, now: u64) {
+        if let Some(stall) = self.server_stall.take_if(|stall| now >= stall.end) {
+            self.slowest_seconds = self.slowest_seconds.max((now - stall.start) / 1000);
+        }
+    }
+
     /// Returns the driver's response to the coordinator, which it gives from memory.
     pub(super) fn response(&self, now: u64) -> Observation {
-        let wait_seconds = self.disk_hung_since.map_or(0, |since| (now - since) / 1000);
+        let disk_seconds = self.disk_hung_since.map_or(0, |since| (now - since) / 1000);
+        let server_seconds = self.server_stall.as_ref().map_or(0, |stall| (now - stall.start) / 1000);
+        let wait_seconds = disk_seconds.max(server_seconds);
+        let is_hung = disk_seconds >= 3 || server_seconds >= 4;
         let stall = Stall {
-            hung_seconds: if wait_seconds >= 3 { wait_seconds } else { 0 },
+            hung_seconds: if is_hung { wait_seconds } else { 0 },
             slowest_seconds: self.slowest_seconds.max(wait_seconds),
         };
         Observation {
@@ -199,6 +221,7 @@ impl Node {
     /// Stops the server process. Unflushed WAL survives unless the power fails.
     pub(super) fn stop_server(&mut self) {
         self.server = Server::Off;
+        self.server_stall = None;
         self.incarnation += 1;
         if let Some(data) = &mut self.data {
             data.torn = false;

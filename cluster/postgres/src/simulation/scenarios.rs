@@ -4,7 +4,7 @@ use conclave_cluster_state::NodeId;
 use conclave_cluster_state::database::DatabaseCommand;
 
 use super::BOOTSTRAP_TIMEOUT_MS;
-use super::world::World;
+use super::world::{Mutant, World};
 use crate::coordinator::{Action, CoordinatorView, NodeObservation, decide};
 
 const SEEDS: u64 = 25;
@@ -60,6 +60,14 @@ impl World {
             policy: &self.policy,
         });
         matches!(actions[..], [Action::Propose(DatabaseCommand::Claim { .. })])
+    }
+
+    /// Returns whether a stall of some servers leads to a new epoch.
+    fn does_stall_change_epoch(&mut self, stalled: &[NodeId], duration_ms: u64) -> bool {
+        let epoch = self.raft.latest().last_epoch;
+        self.stall_servers(stalled, duration_ms);
+        self.run_for(duration_ms + 2_000);
+        self.raft.latest().last_epoch != epoch
     }
 
     fn assert_accepts_writes(&mut self, seed: u64) {
@@ -162,6 +170,57 @@ fn a_standby_with_a_hung_disk_is_never_promoted() {
         world.node(lost).stop_server();
         world.run_for(HEALING_MS);
         assert_ne!(world.primary(), standbys[0], "seed {seed}");
+        world.assert_accepts_writes(seed);
+    });
+}
+
+#[test]
+fn a_short_stall_of_one_server_causes_no_failover() {
+    for_each_cluster(|world, seed| {
+        for id in world.members() {
+            assert!(!world.does_stall_change_epoch(&[id], 3_500), "seed {seed}, node {id}");
+        }
+        world.assert_accepts_writes(seed);
+        world.mutant = Some(Mutant::TimeoutIsExit);
+        assert!(world.does_stall_change_epoch(&[world.primary()], 3_500), "seed {seed}");
+    });
+}
+
+#[test]
+fn a_stall_of_all_servers_causes_no_failover() {
+    for_each_cluster(|world, seed| {
+        for duration_ms in [1_500, 12_000] {
+            assert!(
+                !world.does_stall_change_epoch(&world.members(), duration_ms),
+                "seed {seed}"
+            );
+        }
+        world.assert_accepts_writes(seed);
+    });
+}
+
+#[test]
+fn a_primary_that_stays_stalled_is_replaced() {
+    for_each_cluster(|world, seed| {
+        let stalled = world.primary();
+        world.stall_servers(&[stalled], 10_000);
+        world.run_for(6_000);
+        assert_ne!(world.primary(), stalled, "seed {seed}");
+        world.assert_accepts_writes(seed);
+        assert!(world.run_until_healthy(HEALING_MS), "seed {seed}: {}", world.summary());
+    });
+}
+
+#[test]
+fn a_primary_that_exits_during_a_stall_is_replaced_without_the_wait_for_a_hang() {
+    for_each_cluster(|world, seed| {
+        let killed = world.primary();
+        let epoch = world.raft.latest().last_epoch;
+        world.stall_servers(&[killed], HEALING_MS);
+        world.run_for(500);
+        world.node(killed).stop_server();
+        world.run_for(700);
+        assert!(world.raft.latest().last_epoch > epoch, "seed {seed}");
         world.assert_accepts_writes(seed);
     });
 }

@@ -11,7 +11,8 @@ use super::world::Mutant;
 const SEEDS: u64 = 1000;
 const TRACE_TAIL: usize = 150;
 /// Events that must occur at least once across the seeds. Otherwise the runs prove nothing.
-const REQUIRED_COVERAGE: [&str; 17] = [
+const REQUIRED_COVERAGE: [&str; 18] = [
+    "query timed out",
     "bare majority",
     "member added at once",
     "node stepped aside",

@@ -59,6 +59,8 @@ pub(super) enum Mutant {
     ShrinkToPrimary,
     /// A new node cannot complete a quorum without the consent of the members that are down.
     WaitForOldMembers,
+    /// A status query that times out counts as the server's exit.
+    TimeoutIsExit,
 }
 
 /// A fault that is scheduled to follow another event.

@@ -7,3 +7,4 @@ mod failover;
 mod node;
 mod recovery;
 mod reverted_nodes;
+mod stalls;

@@ -209,11 +209,12 @@ impl Node {
     pub(crate) async fn warm_session(&self, standby: &Node) -> tokio_postgres::Client {
         let mut config = self.proxy_config();
         config.options(warm_session_options(standby.consensus.me()));
-        let (client, connection) = config.connect(NoTls).await.unwrap();
-        Tasks::new("test").spawn("warm session", async move {
-            let _closed = connection.await;
-        });
-        client
+        connect(&config).await
+    }
+
+    /// Opens a session on the primary through this node's proxy.
+    pub(crate) async fn session(&self) -> tokio_postgres::Client {
+        connect(&self.proxy_config()).await
     }
 
     /// Runs a statement through this node's proxy on a new connection. An error means that the outcome is unknown.
@@ -258,6 +259,14 @@ impl Drop for Node {
         }
         self.kill_postgres();
     }
+}
+
+async fn connect(config: &tokio_postgres::Config) -> tokio_postgres::Client {
+    let (client, connection) = config.connect(NoTls).await.unwrap();
+    Tasks::new("test").spawn("session", async move {
+        let _closed = connection.await;
+    });
+    client
 }
 
 pub(crate) fn wait(description: &str, condition: impl Fn() -> bool) {
