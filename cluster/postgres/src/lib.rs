@@ -22,6 +22,7 @@ mod manager_role;
 mod network;
 mod offline;
 pub mod parameters;
+mod preload;
 mod scram;
 mod segment_size;
 mod service;
@@ -57,6 +58,7 @@ pub use logins::{DEFAULT_LOGIN_CONNECTIONS, Login, Logins};
 pub use lost_writes::LostWrites;
 pub use network::{PrimaryCheck, warm_session_options};
 pub use offline::{StoppedDatabase, Upgraded};
+pub use preload::preload_option;
 pub use segment_size::{InvalidSegmentSize, SegmentSize};
 
 const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_millis(20);

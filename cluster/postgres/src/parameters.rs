@@ -154,6 +154,12 @@ impl Parameters {
         Self(pairs.collect())
     }
 
+    /// Returns whether `jit` is on. PostgreSQL also accepts the unique prefixes of its Boolean words.
+    pub(crate) fn uses_jit(&self) -> bool {
+        let value = self.0.get("jit").map(|value| value.to_ascii_lowercase());
+        value.is_some_and(|value| value == "on" || value.starts_with(['t', 'y', '1']))
+    }
+
     /// Returns the desired value of a parameter that constrains standbys.
     fn desired(&self, parameter: &Parameter, default: u64) -> u64 {
         let set = self.0.get(parameter.name).and_then(|value| value.parse().ok());
@@ -234,6 +240,14 @@ mod tests {
         ] {
             assert!(check(name, value).is_err(), "{name} = {value}");
         }
+    }
+
+    #[test]
+    fn jit_is_on_for_each_spelling_of_true() {
+        let uses_jit = |value| parameters(&[("jit", value)]).uses_jit();
+        assert_eq!(["on", "ON", "true", "y", "1"].map(uses_jit), [true; 5]);
+        assert_eq!(["off", "of", "false", "no", "0"].map(uses_jit), [false; 5]);
+        assert!(!Parameters::default().uses_jit());
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use conclave_postgres::{ControlData, DatabaseError, output_tail, run_program};
+use conclave_postgres::{ControlData, DatabaseError, output_tail, preload_option, run_program};
 use conclave_runtime::Tasks;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -180,7 +180,8 @@ fn spawn(data: &Path, options: &RestoreOptions) -> Result<Child, BackupError> {
     command
         .arg("-D")
         .arg(data)
-        .args(["-c", "fsync=off", "-c", "wal_recycle=off"]);
+        .args(["-c", "fsync=off", "-c", "wal_recycle=off"])
+        .arg(preload_option(&options.programs.bin));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(output);
     command.spawn().map_err(|error| server_failure(error.to_string()))
 }

@@ -1,5 +1,6 @@
 //! Runs the PostgreSQL programs that create and copy a data directory and that start and stop the server.
 
+use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
@@ -19,6 +20,8 @@ use crate::{ControlData, DatabaseError, Launcher, SegmentSize, run_program};
 const INITDB_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// The server loads its libraries before it has logged this much.
+const START_LOG_BYTES: u64 = 16 << 10;
 
 pub(crate) struct Programs {
     pub(crate) layout: Layout,
@@ -205,6 +208,24 @@ impl Programs {
         let child = command.spawn().map_err(DatabaseError::file("start", &program))?;
         let server = Process::from_child(&child).map_err(DatabaseError::file("start", &program))?;
         self.wait_for_pid_file(&server).await
+    }
+
+    /// Returns the size of the server's log, which is the offset of its next line.
+    pub(super) fn log_size(&self) -> u64 {
+        self.layout.log_file().metadata().map_or(0, |metadata| metadata.len())
+    }
+
+    /// Returns the first lines that the server has logged after `offset`.
+    pub(super) fn log_after(&self, offset: u64) -> Result<String, DatabaseError> {
+        let path = self.layout.log_file();
+        let mut bytes = Vec::new();
+        let mut read = || {
+            let mut file = std::fs::File::open(&path)?;
+            file.seek(SeekFrom::Start(offset))?;
+            file.take(START_LOG_BYTES).read_to_end(&mut bytes)
+        };
+        read().map_err(DatabaseError::file("read", &path))?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// Waits until the server has written `postmaster.pid`, which can take long on a busy machine. Until then the

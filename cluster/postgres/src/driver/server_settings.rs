@@ -185,6 +185,8 @@ fn render(programs: &Programs, node_name: &str, quorum: &SyncQuorum, parameters:
         // the plan.
         ("random_page_cost", "1.1".into()),
         ("jit", "off".into()),
+        // Inlining reads the server's own code from files, which a package update replaces.
+        ("jit_inline_above_cost", "-1".into()),
         // A cached plan may have been created for a table that had ten rows and now has a million.
         ("plan_cache_mode", "force_custom_plan".into()),
         // One workflow can grow a table a hundredfold, and list queries are slow until the table is analysed.

@@ -12,6 +12,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, NoTls, Row, Statement};
 
 use super::layout::{COPY_PORT, LOCAL_PORT, Layout};
+use crate::preload::Libraries;
 use crate::{DatabaseError, RESERVED_USERS, SUPERUSER, SegmentSize};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -473,6 +474,13 @@ impl Session {
             }
         }
         Ok((running, pending))
+    }
+
+    /// Returns the libraries that the server loaded when it started.
+    pub(crate) async fn preloaded_libraries(&self) -> Result<Libraries, DatabaseError> {
+        let query = self.client.query_typed_one("SHOW shared_preload_libraries", &[]);
+        let row = quickly("list the preloaded libraries", query).await?;
+        Ok(Libraries::parse(row.get(0)))
     }
 
     /// Returns whether a standby has paused WAL replay.

@@ -14,6 +14,7 @@ use super::server_settings::{self, SyncQuorum};
 use super::task::{DriverTask, MAX_STEP_TIME, STOP_TIMEOUT};
 use crate::DatabaseError;
 use crate::parameters::{Parameters, StartupRole, constrained_names};
+use crate::preload::{self, Libraries};
 
 /// Interval between two checks of the replication lag, or of a standby's replay.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
@@ -36,6 +37,10 @@ pub(crate) struct SettingsSync {
     archive_timeout: Option<Duration>,
     /// The quorum in the settings file.
     quorum: Option<SyncQuorum>,
+    /// The libraries that the server failed to load at its last start.
+    pub(super) unloadable: Libraries,
+    /// Whether the running server was started without an essential library, for example by version 0.6.
+    lacks_essential_library: bool,
     /// Number of restart requests that have been handled.
     restarts_handled: u64,
     last_check: Option<Instant>,
@@ -47,6 +52,7 @@ impl SettingsSync {
     /// Makes the next iteration read the running parameters.
     pub(super) fn invalidate(&mut self) {
         self.last_check = None;
+        self.lacks_essential_library = false;
         self.reads = 0;
     }
 }
@@ -66,6 +72,15 @@ impl DriverTask {
         }
     }
 
+    fn wanted_libraries(&self) -> Libraries {
+        let parameters = Parameters::from_state(&self.shared.state.borrow());
+        Libraries::wanted(self.programs.layout.bin(), parameters.uses_jit())
+    }
+
+    pub(super) fn libraries_to_preload(&self) -> Libraries {
+        self.wanted_libraries().without(&self.settings_sync.unloadable)
+    }
+
     /// Writes the settings for a server that is about to start.
     pub(super) async fn write_settings_to_start(&mut self, quorum: &SyncQuorum) -> Result<(), DatabaseError> {
         let control = match self.programs.control_data().await {
@@ -76,6 +91,10 @@ impl DriverTask {
         };
         let parameters = Parameters::from_state(&self.shared.state.borrow());
         self.settings_sync.effective = parameters.effective(self.startup_role(), &control);
+        let libraries = self.libraries_to_preload().setting();
+        self.settings_sync
+            .effective
+            .insert(preload::PARAMETER.to_owned(), libraries);
         self.settings_sync.parameters = Some(parameters);
         self.settings_sync.archive_timeout = self.programs.archive_timeout.get();
         self.write_settings(quorum)
@@ -163,7 +182,15 @@ impl DriverTask {
         self.settings_sync.last_check = Some(Instant::now());
         self.update_health_warnings(in_recovery).await?;
         if must_read {
-            let (running, pending_restart) = session.parameters(&constrained_names()).await?;
+            let (running, mut pending_restart) = session.parameters(&constrained_names()).await?;
+            // PostgreSQL compares with the settings file, which is outdated if the server was adopted.
+            let wanted_libraries = allow_blocking(async { self.wanted_libraries() }).await;
+            let missing = wanted_libraries.without(&session.preloaded_libraries().await?);
+            pending_restart.retain(|name| name != preload::PARAMETER);
+            if !missing.0.is_empty() {
+                pending_restart.push(preload::PARAMETER.to_owned());
+            }
+            self.settings_sync.lacks_essential_library = missing.has_essential();
             let status = ParameterStatus {
                 wanted: wanted.0.clone(),
                 pending: wanted.pending(&running),

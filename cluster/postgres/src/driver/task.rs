@@ -21,6 +21,7 @@ use super::session::{ServerState, Session};
 use super::settings_sync::SettingsSync;
 use super::{Shared, kept_data, repair};
 use crate::network::MIN_PROMOTION_TIME;
+use crate::preload::Libraries;
 use crate::{DatabaseError, SegmentSize};
 
 /// Polling interval once the server has reached its goal. Urgent events wake the task earlier.
@@ -300,6 +301,29 @@ impl DriverTask {
             // The server is running but does not respond yet. Recovery can take a long time.
             return Ok(());
         }
+        self.settings_sync.unloadable = Libraries::default();
+        loop {
+            let log_offset = self.programs.log_size();
+            if self.launch(quorum).await? {
+                return Ok(());
+            }
+            // A package update that is half done, or a damaged library, must not keep the server down.
+            let log = self.programs.log_after(log_offset)?;
+            let preloaded = self.libraries_to_preload();
+            let Some(library) = preloaded.cause_of_exit(&log) else {
+                let check = self.programs.start_without_data().await;
+                return check.inspect_err(|_| self.driver_state.repair.record_failure_without_data());
+            };
+            tracing::warn!(
+                library,
+                "postgres failed to preload a library; starting it without that library"
+            );
+            self.settings_sync.unloadable.0.insert(library.to_owned());
+        }
+    }
+
+    /// Makes one attempt to start the server. Returns `false` if the server has exited.
+    async fn launch(&mut self, quorum: &SyncQuorum) -> Result<bool, DatabaseError> {
         self.write_settings_to_start(quorum).await?;
         self.driver_state.wal_requests_at_start = *self.shared.wal_requests.borrow();
         self.record_start(self.programs.start()).await?;
@@ -319,16 +343,15 @@ impl DriverTask {
             self.open_upstream(&goal, promised_epoch);
             let superseded = promised_epoch != self.shared.observation.borrow().promised_epoch;
             if self.programs.postmaster().is_none() {
-                let check = self.programs.start_without_data().await;
-                return check.inspect_err(|_| self.driver_state.repair.record_failure_without_data());
+                return Ok(false);
             }
             if Instant::now() >= deadline || superseded {
-                return Ok(());
+                return Ok(true);
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
         self.shared.wake.notify_one();
-        Ok(())
+        Ok(true)
     }
 
     /// Opens a gate for the primary of `epoch`, unless the goal has changed in the meantime. A command that changes the
