@@ -1,6 +1,6 @@
 //! A disk on which every write hangs, and a node that does not respond.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use conclave_chaos_tests::disks::{self, FrozenDisk};
 use conclave_chaos_tests::suspended_processes::FrozenProcesses;
@@ -43,6 +43,31 @@ async fn the_active_node_is_replaced_when_its_disk_hangs() {
     let is_named = |status: &Value| status["status"] == "unavailable" && has_cause(status, "primary_hung");
     test.wait_for_status(3, "the outage", is_named).await;
     test.assert_status_matches_writes(&[], &ALL).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the tests of the database driver cover stalled servers"]
+async fn a_short_stall_of_all_disks_moves_no_role_and_fails_no_write() {
+    if !disks::are_available() {
+        return;
+    }
+    let test = TestCluster::on_real_disks(database_only()).await;
+    make_active(&test, 1).await;
+    let before = wait_for_healthy(&test, 2).await;
+    let api = test.api(2);
+    for round in 0..3 {
+        let frozen = ALL.map(|number| FrozenDisk::freeze(&test.cluster.node(number).data_dir));
+        let thaw = async {
+            tokio::time::sleep(Duration::from_millis(1500)).await;
+            drop(frozen);
+        };
+        let request = format!("PUT /secrets/during-{round}");
+        tokio::join!(api.send(&request, json!({"value": "v"})), thaw);
+    }
+    let after = wait_for_healthy(&test, 2).await;
+    assert_eq!(after["database"]["epoch"], before["database"]["epoch"]);
+    assert!(after["database"]["epoch"].is_u64(), "{after}");
+    assert_eq!(test.leader(2).await, Some(1));
 }
 
 /// The first status after the freeze waits for the frozen node, and the large scale makes that wait long.

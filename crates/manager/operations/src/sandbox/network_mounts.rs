@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// An operation cannot write to a share that has failed its probe, so a short stall must not count.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The prefixes of the types of file systems that depend on a server or on another process.
 const NETWORK_TYPES: [&str; 9] = ["nfs", "cifs", "smb", "fuse", "9p", "ceph", "lustre", "afs", "virtiofs"];
 

@@ -301,7 +301,7 @@ impl Store {
         statuses.iter().all(|status| status.size == status.available)
     }
 
-    /// Returns whether the database responds right now. It does not retry.
+    /// Returns whether the database responds. It waits through a short stall, but does not retry.
     pub async fn is_ready(&self) -> bool {
         let check = async {
             let client = check_out(&self.pool).await.ok()?;
@@ -309,7 +309,7 @@ impl Store {
             client.batch_execute("SELECT 1").await.ok()
         };
         matches!(
-            tokio::time::timeout(conclave_runtime::FailureTimeout::from_secs(1).get(), check).await,
+            tokio::time::timeout(conclave_runtime::FailureTimeout::from_secs(3).get(), check).await,
             Ok(Some(()))
         )
     }
