@@ -184,6 +184,10 @@ cause_codes! {
         "A node rejects REST requests with 503, or cannot serve them in time.",
         "Reduce the request rate, spread the clients over all nodes, or add CPU cores. Clients should honour \
          `Retry-After`.";
+    InternalErrors = "internal_errors", Error,
+        "REST requests to a node keep failing with an internal error.",
+        "Search the manager's log for the routes that `conclave status` on a node names. If a restart is due, run \
+         `conclave cluster restart --rolling`.";
     TaskStalled = "task_stalled", Error,
         "A component or a background task has not succeeded for too long.",
         "Repair the other causes first. If this one remains, look for the task's name in the manager's log, and \
@@ -195,6 +199,9 @@ cause_codes! {
     DuplicateNode = "duplicate_node", Error,
         "Another machine runs with this node's identity.",
         "Stop the manager on this clone. To use the machine as a new node, wipe its `data_dir` and join it.";
+    OlderRelease = "older_release", Error,
+        "Another node runs a release that cannot work with this one.",
+        "Install this release on the node that the cause names, and restart its manager.";
     SettingUndecodable = "setting_undecodable", Error,
         "A node cannot decode a cluster setting.",
         "Upgrade the node to the release that the others run. Otherwise, repeat the command that sets the value.";
@@ -286,10 +293,6 @@ cause_codes! {
     SecretsUnreadable = "secrets_unreadable", Warning,
         "No key of this cluster can decrypt some secrets.",
         "The leader's log names them. Create them again, or repeat the restore with a backup that has their key.";
-    SecretsProviderUnavailable = "secrets_provider_unavailable", Warning,
-        "A node of release 0.5 cannot read a tenant's secrets provider.",
-        "The manager's log names the provider and its tenant. Unseal or start it. Operations use their retries in \
-         the meantime.";
     LdapServerFailing = "ldap_server_failing", Warning,
         "A node cannot use one of the LDAP servers.",
         "Logins use the other servers. Repair the server that the manager's log names, or remove it from the settings.";
@@ -320,6 +323,9 @@ cause_codes! {
         "A node's PostgreSQL, RabbitMQ, InfluxDB or management worker has failed at least three times in a row.",
         "Correct the failure that the cause names, and check the node's memory and disk. The manager keeps retrying, \
          and the warning ends when the server has run for a minute.";
+    RestartDue = "restart_due", Warning,
+        "An update has replaced the files of a running program, and takes effect only after a restart.",
+        "Run `conclave cluster restart --rolling`. With two nodes, run `systemctl restart conclave` on each in turn.";
     MaintenanceMode = "maintenance_mode", Warning,
         "Maintenance mode is on, so users' requests are rejected.",
         "Run `cfy maintenance-mode deactivate`.";

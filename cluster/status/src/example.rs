@@ -72,6 +72,7 @@ pub fn report(id: u64) -> NodeReport {
         started_at: Some(Timestamp::UNIX_EPOCH),
         clock: Timestamp::UNIX_EPOCH,
         ready: true,
+        replaced_programs: Vec::new(),
         parts: Components {
             raft: component(raft),
             postgres: component(PostgresDetails::Managed(postgres.into())),
@@ -100,7 +101,6 @@ pub fn assessed(size: u64, change: impl FnOnce(&mut ClusterStatus, &mut Assessme
             upgraded_nodes: Vec::new(),
             held: false,
             rollback_possible: false,
-            notice: None,
         }),
         leader: Some(LeaderStatus {
             id: NodeId(1),

@@ -62,6 +62,7 @@ impl CauseCode {
                 | Self::PacketLoss
                 | Self::RaftEntriesLost
                 | Self::RecoveryPointLate
+                | Self::RestartDue
                 | Self::RestoreHeld
                 | Self::SecretsUnreadable
                 | Self::SettingsDiffer
@@ -173,9 +174,7 @@ fn redact_postgres(server: &mut ManagedPostgres) {
     redact(&mut server.cause);
     redact(&mut server.upgrade_failure);
     redact(&mut server.repair_failure);
-    if let Some(checksums) = &mut server.checksums {
-        redact(&mut checksums.rebuild_failure);
-    }
+    redact(&mut server.checksums.rebuild_failure);
 }
 
 #[cfg(test)]
@@ -214,7 +213,7 @@ mod tests {
 
     #[test]
     fn no_error_field_of_a_report_is_public() {
-        let released: ClusterStatus = serde_json::from_str(include_str!("../tests/releases/5.json")).unwrap();
+        let released: ClusterStatus = serde_json::from_str(include_str!("../tests/releases/6.json")).unwrap();
         // Encoding adds the fields that were introduced after that release.
         let mut document = json!(released);
         assert!(mark_errors(&mut document) > 100);

@@ -28,7 +28,7 @@ pub struct NodeReport {
     pub name: String,
     /// Version of the manager.
     pub version: String,
-    /// The newest cluster version that the manager supports. Versions before 0.4 do not report it.
+    /// The newest cluster version that the manager supports.
     #[serde(default)]
     pub max_cluster_version: Option<u32>,
     /// Process id of the manager.
@@ -40,6 +40,10 @@ pub struct NodeReport {
     pub clock: Timestamp,
     /// Whether the node accepts write requests.
     pub ready: bool,
+    /// The running programs whose files an update has replaced: `manager`, `worker`, `postgres`, `rabbitmq` or
+    /// `influxdb`. They need a restart.
+    #[serde(default)]
+    pub replaced_programs: Vec<String>,
     pub parts: Components,
 }
 
@@ -55,8 +59,8 @@ pub struct ComponentHealth {
     pub code: Option<CauseCode>,
     /// The time at which the component entered its current state.
     pub since: Timestamp,
-    /// The time at which the component last showed that it works. It is absent before the first success, for a
-    /// component that is turned off, and in the reports of earlier releases.
+    /// The time at which the component last showed that it works. It is absent before the first success, and for a
+    /// component that is turned off.
     #[serde(default)]
     pub last_success: Option<Timestamp>,
 }
@@ -72,7 +76,7 @@ pub struct Component<D> {
 
 macro_rules! components {
     ($($(#[doc = $doc:literal])+ $name:ident: $details:ty,)*) => {
-        /// The components of a node. A node of an earlier release lacks some of them.
+        /// The components of a node. During an upgrade, a node of the previous release lacks the new ones.
         #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
         pub struct Components {
             $($(#[doc = $doc])+

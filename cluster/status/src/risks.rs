@@ -22,6 +22,7 @@ pub(crate) fn cluster_problems(status: &ClusterStatus) -> Vec<Cause> {
     }
     problems.extend(status.nodes.iter().filter_map(|node| flapping(status, &node.name)));
     problems.extend(status.reports().filter_map(unapplied_settings));
+    problems.extend(status.reports().filter_map(restart_due));
     if status.failover_paused {
         let why = "automatic failover is paused, so a failed primary is not replaced";
         problems.push(Cause::new(CauseCode::FailoverPaused, "cluster/failover", why, None));
@@ -87,6 +88,18 @@ fn unapplied_settings(report: &NodeReport) -> Option<Cause> {
     Some(Cause::new(CauseCode::SettingsNotApplied, subject, why, None))
 }
 
+/// This is no problem of a component. That would delay the finalization of an upgrade, and a node that does not know
+/// the code would read it as an error.
+fn restart_due(report: &NodeReport) -> Option<Cause> {
+    if report.replaced_programs.is_empty() {
+        return None;
+    }
+    let name = &report.name;
+    let programs = report.replaced_programs.join(", ");
+    let why = format!("{name} needs a restart, because an update has replaced the files of {programs}");
+    Some(Cause::new(CauseCode::RestartDue, format!("{name}/programs"), why, None))
+}
+
 fn differing_settings(status: &ClusterStatus) -> Option<Cause> {
     let mut nodes_by_value: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
     for report in status.reports() {
@@ -103,4 +116,27 @@ fn differing_settings(status: &ClusterStatus) -> Option<Cause> {
     let differences: Vec<String> = nodes_by_value.into_iter().filter_map(describe).collect();
     let why = differences.join("; ");
     (!differences.is_empty()).then(|| Cause::new(CauseCode::SettingsDiffer, "cluster/configuration", why, None))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::example::assessed;
+    use crate::{Health, Severity};
+
+    #[test]
+    fn a_due_restart_is_a_warning_that_leaves_the_node_healthy() {
+        let status = assessed(3, |status, _| {
+            let report = status.nodes[1].report.as_mut().unwrap();
+            report.replaced_programs = vec!["manager".into(), "postgres".into()];
+        });
+        let [cause] = &status.causes[..] else {
+            panic!("{:?}", status.causes);
+        };
+        assert_eq!((cause.code, cause.severity), (CauseCode::RestartDue, Severity::Warning));
+        assert_eq!(cause.subject(), "node2");
+        assert!(cause.why.ends_with("manager, postgres"), "{}", cause.why);
+        assert_eq!((status.status, status.failure_tolerance), (Health::Degraded, 1));
+        assert!(status.nodes.iter().all(|node| node.status == Health::Healthy));
+    }
 }

@@ -248,6 +248,7 @@ impl Metrics {
         }
         let metrics = Arc::clone(self);
         run_blocking(move || metrics.keep_files()).await.map_err(not_started)?;
+        self.starts.record_process(server.process);
         self.starts.record_ready();
         self.influx.state.send_replace(ServerState::Running);
         Ok(server)

@@ -51,8 +51,7 @@ impl WorkerDirectory {
         DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
         let directory = Self::open(path)?;
         directory.handle.lock()?;
-        let process = i32::try_from(std::process::id()).ok().and_then(Process::running);
-        let process = process.ok_or_else(|| io::Error::other("/proc is not mounted"))?;
+        let process = Process::current().ok_or_else(|| io::Error::other("/proc is not mounted"))?;
         process.write_pid_file(&directory.path.join(PROCESS))?;
         Ok(directory)
     }

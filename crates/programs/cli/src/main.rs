@@ -185,7 +185,7 @@ fn run(command: Command) -> Result<ExitCode> {
             let config = conclave_config::load(&config_file)?;
             conclave_node::init_logging(&config)?;
             conclave_drill::wait_for_end_of_kill(&config.data_dir);
-            let program = std::env::current_exe()?;
+            let program = conclave_runtime::process::installed_program()?;
             let exit_reason = conclave_node::run(config, &config_file, &program)?;
             if exit_reason == conclave_node::ExitReason::Restart {
                 // `exec` keeps the process ID, so a supervisor sees no exit. It also loads the new binary if that was

@@ -18,6 +18,7 @@ use conclave_plugins::{EnvironmentsOptions, PluginEnvironments};
 use conclave_runtime::Tasks;
 use conclave_runtime::account::Account;
 use conclave_runtime::job::{self, Job};
+use conclave_runtime::process::installed_program;
 use conclave_store::Store;
 use conclave_workdirs::{NodeSettings, Quota, Workdirs, WorkdirsOptions, WorkerFiles};
 use conclave_worker::process::Setup;
@@ -39,7 +40,7 @@ pub(crate) fn sandboxes(config: &NodeConfig, program: &Path) -> Result<Arc<Sandb
     let bytes = |megabytes: u64| megabytes.saturating_mul(1 << 20);
     // After a package upgrade the path refers to a different build, so the launcher uses `/proc/self/exe` where
     // possible.
-    let is_running = std::env::current_exe().is_ok_and(|exe| exe == program);
+    let is_running = installed_program().is_ok_and(|exe| exe == program);
     let accounts = TenantAccounts::separate(account(&config.accounts)?, config.accounts.tenants.clone());
     Ok(Arc::new(Sandboxes::detect(SandboxOptions {
         launcher: if is_running {
@@ -92,7 +93,7 @@ pub(crate) fn environments(
 
 /// Returns the directory of the wheels that the package and the tarball install beside this program.
 fn included_wheels() -> Option<PathBuf> {
-    let program = std::env::current_exe().ok()?;
+    let program = installed_program().ok()?;
     let wheels = program.parent()?.parent()?.join("share/conclave/wheels");
     wheels.is_dir().then_some(wheels)
 }
@@ -186,7 +187,7 @@ fn worker_setup(config: NodeConfig) -> Result<Setup> {
     init_logging(&config)?;
     conclave_runtime::set_timeout_scale(config.timeout_scale);
     let files = Box::new(WorkerFiles(directory_settings(&config)));
-    let program = std::env::current_exe()?;
+    let program = installed_program()?;
     let execution_env = ExecutionEnvironmentOptions {
         work_dir: config.data_dir.join(OPERATIONS),
         sandboxes: sandboxes(&config, &program)?,

@@ -9,6 +9,7 @@ mod activity;
 mod memory;
 mod proc;
 mod progress;
+mod replaced;
 mod server_files;
 mod start_monitor;
 
@@ -28,6 +29,7 @@ use tokio::time::Instant;
 pub use memory::machine_memory;
 pub use nix::sys::signal::Signal;
 pub use progress::Stalled;
+pub use replaced::installed_program;
 pub use server_files::{DAMAGED_DIR, Preparation, ServerFiles, TRIAL_DIR};
 pub use start_monitor::{StartGuard, StartMonitor, StartStatus};
 

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::Process;
+
 /// This many consecutive failures are a restart loop.
 const RESTART_LOOP_FAILURES: u32 = 3;
 /// A server that has run for this long since it became ready is stable.
@@ -33,6 +35,7 @@ struct History {
     status: StartStatus,
     ready_since: Option<Instant>,
     data_lost_at: Option<Timestamp>,
+    process: Option<Process>,
 }
 
 impl History {
@@ -75,6 +78,15 @@ impl StartMonitor {
         self.0.send_modify(|history| {
             history.ready_since.get_or_insert_with(Instant::now);
         });
+    }
+
+    pub fn record_process(&self, process: Process) {
+        self.0.send_modify(|history| history.process = Some(process));
+    }
+
+    /// Returns the process that was recorded last. It may have exited.
+    pub fn process(&self) -> Option<Process> {
+        self.0.borrow().process
     }
 
     /// Records that the server continues without damaged files.

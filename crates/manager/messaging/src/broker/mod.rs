@@ -39,7 +39,7 @@ use crate::topology;
 pub use accounts::AgentAccount;
 use installation::Installation;
 use layout::Layout;
-use process::{Server, StartupAction};
+use process::Server;
 use settings::{Endpoints, LaunchSettings};
 
 /// A starting server that makes no progress for this long is restarted.
@@ -93,6 +93,8 @@ pub struct Broker {
     address: BrokerAddress,
     keep_running: Arc<AtomicBool>,
     starts: StartMonitor,
+    /// The [`Installation::revision`] that the latest server started with.
+    revision: watch::Receiver<Option<String>>,
 }
 
 impl Broker {
@@ -127,6 +129,7 @@ impl Broker {
             options: options.clone(),
             status: status_sender,
             starts,
+            revision: watch::Sender::default(),
             has_worked: AtomicBool::new(false),
             health_check_passed: Notify::new(),
         };
@@ -136,6 +139,7 @@ impl Broker {
             address,
             keep_running,
             starts: task.starts.clone(),
+            revision: task.revision.subscribe(),
         };
         (broker, task)
     }
@@ -153,6 +157,18 @@ impl Broker {
     /// Returns the record of the server's starts and failures.
     pub fn starts(&self) -> StartMonitor {
         self.starts.clone()
+    }
+
+    /// Returns whether an update has replaced the modules of RabbitMQ or Erlang since the server started. They are not
+    /// mapped into memory, so [`Process::replaced_files`] misses them. This function blocks.
+    pub fn has_replaced_modules(&self) -> bool {
+        let Some(running) = self.revision.borrow().clone() else {
+            return false;
+        };
+        let layout = Layout::new(&self.options.data_dir);
+        let installed = Installation::find(self.options.rabbitmq_dir.as_deref(), &layout);
+        // No server could start without an installation, so a restart is not due then.
+        installed.is_ok_and(|installed| installed.revision != running)
     }
 
     /// Returns a receiver for the broker's status.
@@ -183,6 +199,7 @@ struct Supervisor {
     status: watch::Sender<BrokerStatus>,
     keep_running: Arc<AtomicBool>,
     starts: StartMonitor,
+    revision: watch::Sender<Option<String>>,
     health_check_passed: Notify,
 }
 
@@ -306,23 +323,18 @@ impl Supervisor {
         self.status
             .send_modify(|status| status.newer_version.clone_from(&programs.newer));
         let launch = self.launch_settings(&self.layout, &programs, password);
-        let running = Server::find_running(&self.layout);
-        match (StartupAction::decide(running.as_ref(), &launch.fingerprint()), running) {
-            (StartupAction::Adopt, Some(server)) => {
-                tracing::info!(
-                    pid = server.process.pid,
-                    "rabbitmq-server is already running; adopting it"
-                );
+        if let Some(server) = Server::find_running(&self.layout) {
+            let pid = server.process.pid;
+            if !server.is_outdated(&launch.fingerprint()) {
+                tracing::info!(pid, "rabbitmq-server is already running; adopting it");
+                self.record_server(&server, &programs);
                 return Ok((server, None));
             }
-            (StartupAction::Replace, Some(server)) => {
-                tracing::info!(
-                    pid = server.process.pid,
-                    "rabbitmq-server is running with outdated settings; restarting it"
-                );
-                server.stop(STOP_GRACE_PERIOD).await;
-            }
-            _ => {}
+            tracing::info!(
+                pid,
+                "rabbitmq-server is running with outdated settings or files; restarting it"
+            );
+            server.stop(STOP_GRACE_PERIOD).await;
         }
         self.check_ports()?;
         self.prepare_files(&programs, &account, password).await?;
@@ -332,7 +344,13 @@ impl Supervisor {
             account = account.name(),
             "rabbitmq-server started"
         );
+        self.record_server(&server, &programs);
         Ok((server, Some(child)))
+    }
+
+    fn record_server(&self, server: &Server, programs: &Installation) {
+        self.starts.record_process(server.process);
+        self.revision.send_replace(Some(programs.revision.clone()));
     }
 
     fn launch_settings(&self, layout: &Layout, programs: &Installation, password: &str) -> LaunchSettings {

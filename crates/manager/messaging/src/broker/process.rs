@@ -22,27 +22,6 @@ pub(crate) struct Server {
     pub(crate) fingerprint: String,
 }
 
-/// The action that is needed to get a server with the desired settings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StartupAction {
-    /// The running server has the desired settings.
-    Adopt,
-    /// The running server was started with different settings.
-    Replace,
-    /// No server is running.
-    Start,
-}
-
-impl StartupAction {
-    pub(crate) fn decide(running: Option<&Server>, fingerprint: &str) -> Self {
-        match running {
-            None => Self::Start,
-            Some(server) if server.fingerprint == fingerprint => Self::Adopt,
-            Some(_) => Self::Replace,
-        }
-    }
-}
-
 impl Server {
     /// Returns the server that the process file identifies, or `None` if it has exited.
     pub(crate) fn find_running(layout: &Layout) -> Option<Self> {
@@ -94,6 +73,22 @@ impl Server {
         Ok((server, child))
     }
 
+    /// Returns whether the server runs with other settings or files than a new one would. The fingerprint covers the
+    /// Erlang modules, which are not mapped into memory. This function blocks.
+    pub(crate) fn is_outdated(&self, fingerprint: &str) -> bool {
+        self.fingerprint != fingerprint || self.has_replaced_files()
+    }
+
+    fn has_replaced_files(&self) -> bool {
+        match self.process.replaced_files() {
+            Ok(files) => !files.is_empty(),
+            Err(error) => {
+                tracing::debug!(%error, "failed to check the libraries of rabbitmq-server");
+                false
+            }
+        }
+    }
+
     /// Resolves when the server has exited. This is for an adopted server: a caller that has the [`Child`] waits on
     /// that instead.
     pub(crate) async fn exited(&self) {
@@ -118,8 +113,7 @@ mod tests {
     fn only_a_server_with_the_same_settings_is_adopted() {
         // This is the format that released builds have written.
         let server: Server = serde_json::from_str(r#"{"pid":1,"started":2,"fingerprint":"a"}"#).unwrap();
-        assert_eq!(StartupAction::decide(None, "a"), StartupAction::Start);
-        assert_eq!(StartupAction::decide(Some(&server), "a"), StartupAction::Adopt);
-        assert_eq!(StartupAction::decide(Some(&server), "b"), StartupAction::Replace);
+        assert!(!server.is_outdated("a"));
+        assert!(server.is_outdated("b"));
     }
 }

@@ -226,6 +226,7 @@ impl ManagementWorker {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         let process = spawn_detached(&self.options.program, theirs.into()).await?;
+        self.starts.record_process(process);
         let lifeline = Connection::new(UnixStream::from_std(ours)?);
         match process
             .while_progressing(START_STALL_TIMEOUT, self.handshake(lifeline))

@@ -29,6 +29,7 @@ use crate::elections::Elections;
 use crate::load_shedding::LoadShedder;
 use crate::messaging::Messaging;
 use crate::monitors::Monitors;
+use crate::replaced_programs::ReplacedPrograms;
 use crate::request_metrics::RequestMetrics;
 use crate::servers::Servers;
 use conclave_database_identity::DatabaseGuard;
@@ -69,6 +70,7 @@ pub(crate) struct HealthReporter {
     pub(crate) elections: watch::Receiver<Elections>,
     pub(crate) webhooks: Live<WebhookStatus>,
     pub(crate) servers: Servers,
+    pub(crate) replaced_programs: ReplacedPrograms,
     pub(crate) requests: RequestMetrics,
     pub(crate) shedder: Arc<LoadShedder>,
     pub(crate) task_groups: [Tasks; 5],
@@ -107,6 +109,7 @@ impl HealthReporter {
             started_at: Some(self.started_at),
             clock: clock::now(),
             ready: self.monitors.is_ready(),
+            replaced_programs: self.replaced_programs.names(),
             parts: self.components(),
         }
     }

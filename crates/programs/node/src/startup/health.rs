@@ -17,6 +17,7 @@ use crate::backup::Backups;
 use crate::condition::ConditionReporter;
 use crate::load_shedding::LoadShedder;
 use crate::monitors::Monitors;
+use crate::replaced_programs::{Programs, ReplacedPrograms};
 use crate::report::{HealthReporter, Memory, RESTART_TASK};
 use crate::servers::Servers;
 use crate::store_probe::StoreProbe;
@@ -77,6 +78,12 @@ impl Health {
             storage,
             application,
         } = components;
+        let programs = Programs {
+            postgres: control_plane.database.managed().cloned(),
+            broker: storage.messaging.broker.clone(),
+            influxdb: application.metrics.starts(),
+            worker: application.worker.starts(),
+        };
         let reporter = HealthReporter {
             identity: startup.identity.clone(),
             started_at: clock::now(),
@@ -117,6 +124,7 @@ impl Health {
                 influxdb: application.metrics.starts(),
                 worker: application.worker.starts(),
             },
+            replaced_programs: ReplacedPrograms::new(programs, &tasks.services),
             requests: control_plane.requests.clone(),
             shedder: Arc::clone(&self.shedder),
             task_groups: tasks.all().map(Tasks::clone),
