@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-pub(crate) const PARAMETER: &str = "shared_preload_libraries";
+use conclave_status::details::ParameterStatus;
+
+pub(crate) const PARAMETER: &str = ParameterStatus::PRELOADED_LIBRARIES;
 
 const PLPGSQL: &str = "plpgsql";
 const WAL_RECEIVER: &str = "libpqwalreceiver";

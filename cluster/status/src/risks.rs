@@ -91,12 +91,19 @@ fn unapplied_settings(report: &NodeReport) -> Option<Cause> {
 /// This is no problem of a component. That would delay the finalization of an upgrade, and a node that does not know
 /// the code would read it as an error.
 fn restart_due(report: &NodeReport) -> Option<Cause> {
-    if report.replaced_programs.is_empty() {
+    let server = report.managed_postgres();
+    let reason = if !report.replaced_programs.is_empty() {
+        format!(
+            "an update has replaced the files of {}",
+            report.replaced_programs.join(", ")
+        )
+    } else if server.is_some_and(|server| server.parameters.lacks_libraries()) {
+        "postgres runs without some of the libraries that it should preload".to_owned()
+    } else {
         return None;
-    }
+    };
     let name = &report.name;
-    let programs = report.replaced_programs.join(", ");
-    let why = format!("{name} needs a restart, because an update has replaced the files of {programs}");
+    let why = format!("{name} needs a restart, because {reason}");
     Some(Cause::new(CauseCode::RestartDue, format!("{name}/programs"), why, None))
 }
 
@@ -121,8 +128,21 @@ fn differing_settings(status: &ClusterStatus) -> Option<Cause> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::details::{ParameterStatus, PostgresDetails};
     use crate::example::assessed;
     use crate::{Health, Severity};
+
+    #[test]
+    fn a_server_without_its_preloaded_libraries_needs_a_restart() {
+        let mut report = crate::example::report(1);
+        assert_eq!(restart_due(&report), None);
+        let Some(PostgresDetails::Managed(server)) = report.parts.postgres.as_mut().map(|part| &mut part.details)
+        else {
+            panic!("the example has no server");
+        };
+        server.parameters.pending_restart = vec![ParameterStatus::PRELOADED_LIBRARIES.into()];
+        assert_eq!(restart_due(&report).unwrap().code, CauseCode::RestartDue);
+    }
 
     #[test]
     fn a_due_restart_is_a_warning_that_leaves_the_node_healthy() {

@@ -41,6 +41,8 @@ pub(crate) struct SettingsSync {
     pub(super) unloadable: Libraries,
     /// Whether the running server was started without an essential library, for example by version 0.6.
     lacks_essential_library: bool,
+    /// Whether an update has also replaced that server's program, so that its sessions load libraries which may not fit.
+    is_broken_by_update: bool,
     /// Number of restart requests that have been handled.
     restarts_handled: u64,
     last_check: Option<Instant>,
@@ -53,6 +55,7 @@ impl SettingsSync {
     pub(super) fn invalidate(&mut self) {
         self.last_check = None;
         self.lacks_essential_library = false;
+        self.is_broken_by_update = false;
         self.reads = 0;
     }
 }
@@ -130,7 +133,8 @@ impl DriverTask {
         }
         let paused = self.check_parameters(&parameters, server_state.in_recovery).await?;
         let restart_requests = *self.shared.restarts.borrow();
-        let restart_requested = restart_requests > self.settings_sync.restarts_handled;
+        let restart_requested =
+            restart_requests > self.settings_sync.restarts_handled || self.settings_sync.is_broken_by_update;
         if !restart_requested && !paused {
             return Ok(false);
         }
@@ -200,8 +204,25 @@ impl DriverTask {
             self.shared.details.send_modify(|details| details.parameters = status);
             self.settings_sync.reads += 1;
         }
+        if self.settings_sync.lacks_essential_library && allow_blocking(async { self.is_program_replaced() }).await {
+            tracing::warn!("postgres was updated while it ran without its preloaded libraries; restarting it");
+            self.settings_sync.is_broken_by_update = true;
+        }
         // A pause seen on the first check may be caused by the server's startup.
         Ok(in_recovery && !is_first_check && session.is_replay_paused().await?)
+    }
+
+    fn is_program_replaced(&self) -> bool {
+        let Some(postmaster) = self.programs.postmaster() else {
+            return false;
+        };
+        match postmaster.replaced_files() {
+            Ok(files) => files.iter().any(|file| file.ends_with("postgres")),
+            Err(error) => {
+                tracing::warn!(%error, "failed to check whether postgres was updated; retrying");
+                false
+            }
+        }
     }
 
     /// Restarts the primary in place. Connected clients finish first or are disconnected after a grace period, and new

@@ -5,6 +5,7 @@
 mod external;
 mod failover;
 mod node;
+mod package_updates;
 mod recovery;
 mod reverted_nodes;
 mod stalls;

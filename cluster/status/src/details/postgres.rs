@@ -69,8 +69,7 @@ pub struct ManagedPostgres {
     /// The directory in which the node keeps WAL that a rewind has discarded, and that may have been acknowledged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uncertain_wal: Option<String>,
-    /// It is absent if the node's release cannot verify or rebuild its database.
-    pub checksums: Option<ChecksumDetails>,
+    pub checksums: ChecksumDetails,
     #[serde(flatten)]
     pub observation: Observation,
 }
@@ -182,6 +181,17 @@ pub struct ParameterStatus {
     pub pending: Vec<PendingParameter>,
     /// Other parameters that are pending a restart.
     pub pending_restart: Vec<String>,
+}
+
+impl ParameterStatus {
+    pub const PRELOADED_LIBRARIES: &str = "shared_preload_libraries";
+
+    /// Returns whether the server has not preloaded a library that it needs after a package update.
+    pub fn lacks_libraries(&self) -> bool {
+        self.pending_restart
+            .iter()
+            .any(|name| name == Self::PRELOADED_LIBRARIES)
+    }
 }
 
 /// A parameter whose desired value takes effect only after a restart.
