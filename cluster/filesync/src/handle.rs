@@ -393,7 +393,7 @@ impl FileSync {
         let path = parse_path(path)?;
         let state = self.consensus.state().borrow().clone();
         let mut versions = Vec::from_iter(state.files().past(&path).cloned());
-        versions.retain(|past| is_retained(&state, &path, past));
+        versions.retain(|past| is_retained(&path, past));
         Ok(versions)
     }
 

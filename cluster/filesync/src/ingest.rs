@@ -209,14 +209,10 @@ pub(crate) async fn commit(consensus: &SharedStateLog, steps: Vec<Step>) -> Resu
         let set = *set.get_or_insert_with(|| StagedSetId(uuid::Uuid::new_v4()));
         propose(consensus, FilesCommand::Stage { set, part, steps }).await?;
     }
-    let records_times = consensus
-        .state()
-        .borrow()
-        .supports(conclave_types::Feature::FileChangeTimes);
     let change = FilesCommand::Change {
         set,
         steps: last,
-        unix_ms: records_times.then(|| conclave_runtime::clock::now().as_millisecond()),
+        unix_ms: Some(conclave_runtime::clock::now().as_millisecond()),
     };
     propose(consensus, change).await
 }
@@ -225,7 +221,7 @@ async fn propose(consensus: &SharedStateLog, command: FilesCommand) -> Result<u6
     match consensus.propose(Command::Files(command)).await? {
         Response::FilesChanged(version) => Ok(version),
         _ => Err(FileSyncError::Remote(
-            "the leader runs an older version, which does not return the manifest version".into(),
+            "the leader did not return the manifest version".into(),
         )),
     }
 }

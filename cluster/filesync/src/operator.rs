@@ -107,7 +107,7 @@ fn deleted_below(state: &ClusterState, directory: &FilePath) -> Vec<EntryInfo> {
     let mut deleted = Vec::new();
     for (path, past) in manifest.all_previous_versions() {
         let is_below = path != directory && path.is_within(directory);
-        if is_below && manifest.get(path).is_none() && is_retained(state, path, past) {
+        if is_below && manifest.get(path).is_none() && is_retained(path, past) {
             deleted.push(EntryInfo::previous(path, past));
         }
     }
@@ -418,19 +418,17 @@ impl FilesClient {
         self.call(BULK_TIMEOUT, client.space(request)).await
     }
 
-    /// Makes the node check and repair all files. A node of version 0.4 cannot check, and reports no loss.
+    /// Makes the node check and repair all files.
     ///
     /// # Errors
     /// [`FileSyncError::Remote`] with the node's error message.
     pub async fn integrity(&self) -> Result<FileIntegrity, FileSyncError> {
-        let intact = FileIntegrity::Intact(IntactCopies(()));
         let mut client = self.client.clone();
         let request = client.check(proto::CheckRequest {
             scope: proto::CheckScope::Cluster.into(),
         });
         let reply = match tokio::time::timeout(BULK_TIMEOUT, request).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => return Ok(intact),
             Ok(Err(status)) => return Err(status_to_error(&status)),
             Err(_) => {
                 return Err(FileSyncError::Remote(
@@ -441,7 +439,7 @@ impl FilesClient {
         if reply.damaged > 0 {
             return Ok(FileIntegrity::Lost(reply.summary));
         }
-        Ok(intact)
+        Ok(FileIntegrity::Intact(IntactCopies(())))
     }
 
     /// Returns the children of a directory, or the single entry at any other path.

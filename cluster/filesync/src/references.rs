@@ -30,7 +30,7 @@ impl References {
         let live = manifest.live().values().map(|live| &live.entry);
         let previous = manifest
             .all_previous_versions()
-            .filter(move |(path, past)| is_retained(state, path, past))
+            .filter(|(path, past)| is_retained(path, past))
             .map(|(_, past)| &past.entry);
         let mut chunks = HashSet::new();
         let of_current = add_references(store, live.chain(manifest.staged()), &mut chunks);

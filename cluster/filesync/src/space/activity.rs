@@ -67,7 +67,7 @@ impl Activity {
 }
 
 impl ChunkSources {
-    /// Returns the age of the oldest transfer in the cluster. A node that does not report one counts as `if_unknown`.
+    /// Returns the age of the oldest transfer in the cluster. A node that does not respond counts as `if_unknown`.
     pub(crate) async fn oldest_transfer(&self, if_unknown: Duration) -> Duration {
         let own_age = self.store.activity().oldest_transfer();
         let others = self.peers.others();

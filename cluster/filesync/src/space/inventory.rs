@@ -112,7 +112,7 @@ impl<'a> ChunkWalk<'a> {
             self.add(file)?;
         }
         let mut versions = Vec::from_iter(manifest.all_previous_versions());
-        versions.retain(|(path, past)| is_retained(state, path, past));
+        versions.retain(|(path, past)| is_retained(path, past));
         versions.sort_by_key(|(_, past)| Reverse(past.until));
         for (path, past) in versions {
             let Some(file) = past.entry.file() else { continue };

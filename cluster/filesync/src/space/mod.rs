@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use conclave_cluster_state::files::{FilePath, FilesCommand, PreviousVersion, Retention};
 use conclave_cluster_state::{ClusterState, Command};
-use conclave_types::Feature;
 use tokio::time::Instant;
 
 use crate::{FileSync, FileSyncError, PACKS_DIR, run_blocking};
@@ -23,7 +22,7 @@ pub use report::{DeploymentSpace, KeptData, SpaceAction, SpaceBudget, SpaceRepor
 const SNAPSHOTS_DIR: &str = "snapshots";
 /// This many paths of the maximum length fit into a Raft entry.
 const RELEASES_PER_COMMAND: usize = 200;
-/// The age that is assumed for the transfers of a node that does not report it. Such a node keeps its own copy of the
+/// The age that is assumed for the transfers of a node that does not respond. Such a node keeps its own copy of the
 /// chunks in any case.
 const UNKNOWN_TRANSFER_AGE: Duration = Duration::from_secs(600);
 /// The time that the proposal of a cancelled upload gets to commit, and a waiting commit to retry.
@@ -31,12 +30,10 @@ const SETTLE_TIME: Duration = Duration::from_millis(1100);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns whether the store keeps the contents of a previous version.
-pub(crate) fn is_retained(state: &ClusterState, path: &FilePath, past: &PreviousVersion) -> bool {
+pub(crate) fn is_retained(path: &FilePath, past: &PreviousVersion) -> bool {
     let area = path.first_component();
-    if area == PACKS_DIR.as_bytes() || past.retention == Retention::Released {
-        return false;
-    }
-    area != SNAPSHOTS_DIR.as_bytes() || !state.supports(Feature::FileHistoryRelease)
+    let keeps_history = area != PACKS_DIR.as_bytes() && area != SNAPSHOTS_DIR.as_bytes();
+    keeps_history && past.retention != Retention::Released
 }
 
 impl FileSync {
@@ -67,11 +64,6 @@ impl FileSync {
     /// Returns the most free space that a rejected write has needed since the last call.
     pub fn take_needed_bytes(&self) -> u64 {
         self.activity().take_needed_bytes()
-    }
-
-    /// Returns whether the cluster version allows [`Self::release_versions`].
-    pub fn can_release_versions(&self) -> bool {
-        self.consensus().state().borrow().supports(Feature::FileHistoryRelease)
     }
 
     /// Gives up the contents of previous versions on all nodes.

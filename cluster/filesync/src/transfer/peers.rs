@@ -132,7 +132,7 @@ impl Peers {
         others.into_iter().map(|node| node.id).collect()
     }
 
-    /// Returns the age of a node's oldest transfer, or `None` if the node does not report it.
+    /// Returns the age of a node's oldest transfer, or `None` if the node does not respond.
     pub(crate) async fn oldest_transfer(&self, node: NodeId) -> Option<std::time::Duration> {
         if !self.alive().contains(&node) {
             return None;
@@ -141,7 +141,7 @@ impl Peers {
         let request = client.missing(MissingRequest::default());
         let response = tokio::time::timeout(CALL_TIMEOUT.get(), request).await.ok()?;
         let milliseconds = response.ok()?.into_inner().oldest_transfer_ms;
-        (milliseconds > 0).then(|| std::time::Duration::from_millis(milliseconds))
+        Some(std::time::Duration::from_millis(milliseconds))
     }
 
     /// Returns the other nodes that are considered alive, or all other nodes if none is.

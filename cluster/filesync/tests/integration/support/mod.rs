@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use conclave_cluster_state::settings::COPYING_FILES;
 use conclave_cluster_state::NodePorts;
 use conclave_consensus::{
     AdminClient, BootstrapOptions, Consensus, JoinOptions, Profile, StartOptions, bootstrap_cluster, identity_dir,
@@ -267,9 +268,8 @@ impl Cluster {
         for _ in 1..count {
             cluster.add_node();
         }
-        let voters = if count.is_multiple_of(2) { count - 1 } else { count };
         wait("the voters", || {
-            let settled = |node: &Node| node.consensus().voters().is_some_and(|all| all.len() == voters);
+            let settled = |node: &Node| node.consensus().voters().is_some_and(|all| all.len() == count);
             cluster.nodes.iter().all(settled)
         });
         cluster
@@ -296,7 +296,9 @@ impl Cluster {
                 token: admin.create_join_token(Duration::from_secs(600)).await.unwrap().into(),
                 peer: format!("127.0.0.1:{}", first.peer),
             };
-            join(&options).await.unwrap();
+            let id = join(&options).await.unwrap().node_id;
+            // A manager reports this when it has copied the files.
+            admin.propose(COPYING_FILES.of(id).clear()).await.unwrap();
             options
         });
         self.nodes.push(Node::start(options.data_dir, peer, files));

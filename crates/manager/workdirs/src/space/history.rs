@@ -32,6 +32,12 @@ pub(super) struct History<'a> {
     pub(super) versions: Versions<'a>,
 }
 
+impl History<'_> {
+    pub(super) fn is_freeable(&self) -> bool {
+        self.bytes > MIN_RELEASE_BYTES && self.disk_bytes > 0
+    }
+}
+
 pub(super) enum Versions<'a> {
     Directories(&'a DeploymentUsage),
     /// The versions are sorted newest first.
@@ -128,7 +134,7 @@ impl Budget {
     /// Releases history of any tenant to gain disk space. Returns whether there was any to release.
     pub(super) fn release_history(&self, measurement: &Measurement, disk_bytes: u64) -> Result<bool> {
         let mut histories = measurement.histories();
-        histories.retain(|history| measurement.is_freeable(history));
+        histories.retain(History::is_freeable);
         let total: u64 = histories.iter().map(|history| history.bytes).sum();
         let total_on_disk: u64 = histories.iter().map(|history| history.disk_bytes).sum();
         let remaining_share = total_on_disk.saturating_sub(disk_bytes) as f64 / total_on_disk.max(1) as f64;
@@ -138,7 +144,7 @@ impl Budget {
     fn expire_file_versions(&self, versions: &[RetainedVersion], now: i64) -> Result<bool> {
         let files = &self.storage.files;
         let has_undated = versions.iter().any(|version| version.retention == Retention::Undated);
-        if has_undated && files.can_release_versions() {
+        if has_undated {
             self.storage.wait(files.date_versions(now))?;
         }
         let is_expired = |version: &&RetainedVersion| match version.retention {
@@ -184,7 +190,7 @@ impl Budget {
 
     fn release_file_versions(&self, versions: Vec<&RetainedVersion>) -> Result<bool> {
         let files = &self.storage.files;
-        if versions.is_empty() || !files.can_release_versions() {
+        if versions.is_empty() {
             return Ok(false);
         }
         let mut spare = Vec::new();

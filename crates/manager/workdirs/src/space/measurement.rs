@@ -7,7 +7,7 @@ use conclave_status::details::{SpaceCategory, SpaceUse};
 
 use super::Budget;
 use super::disk::{DirectorySizes, Disk};
-use super::history::{History, Versions};
+use super::history::History;
 use super::policy::{MIN_RELEASE_BYTES, target_free_bytes};
 use crate::Result;
 use crate::cache::LocalCopy;
@@ -25,7 +25,6 @@ pub(super) struct Measurement {
     pub(super) database_error: Option<FileSyncError>,
     /// The copies that are worth evicting, least recently used first.
     pub(super) idle_copies: Vec<LocalCopy>,
-    can_release_files: bool,
     sizes: DirectorySizes,
 }
 
@@ -49,7 +48,6 @@ impl Budget {
             stored,
             database_error,
             idle_copies: self.workdirs.idle_copies(MIN_RELEASE_BYTES)?,
-            can_release_files: shared.files.can_release_versions(),
             sizes: sizes.map_err(FileSyncError::system("measure", data_dir))?,
             disk: Disk::of(data_dir)?,
         };
@@ -61,11 +59,6 @@ impl Budget {
 }
 
 impl Measurement {
-    pub(super) fn is_freeable(&self, history: &History<'_>) -> bool {
-        let can_release = self.can_release_files || matches!(history.versions, Versions::Directories(_));
-        can_release && history.bytes > MIN_RELEASE_BYTES && history.disk_bytes > 0
-    }
-
     pub(super) fn freeable_bytes(&self) -> u64 {
         self.uses().iter().map(|usage| usage.freeable_bytes).sum()
     }
@@ -76,7 +69,7 @@ impl Measurement {
         } = self;
         let mut histories = self.histories();
         let history: u64 = histories.iter().map(|history| history.disk_bytes).sum();
-        histories.retain(|history| self.is_freeable(history));
+        histories.retain(History::is_freeable);
         let freeable_history: u64 = histories.iter().map(|history| history.disk_bytes).sum();
         let packed_history: u64 = stored.deployments.iter().map(|usage| usage.history.packed).sum();
         let outdated_packs = (packed_history + stored.unused_bytes) * PACK_COPIES;
