@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use conclave_cluster_state::consul::{ConsulCommand, Liveness};
-use conclave_cluster_state::{ClusterState, Command, NodeId, Rejection};
+use conclave_cluster_state::{ClusterState, Command, NodeId};
 use conclave_consensus::{Consensus, ConsensusError};
 use conclave_runtime::FailureTimeout;
 
@@ -22,9 +22,8 @@ pub async fn announce_restart(consensus: &Consensus) {
     };
     let node = record.name.clone();
     let command = Command::Consul(ConsulCommand::BeginRestart { node });
-    match consensus.propose_within(command, ANNOUNCE_TIMEOUT.get()).await {
-        Ok(_) | Err(ConsensusError::Rejected(Rejection::NeedsClusterVersion { .. })) => {}
-        Err(error) => tracing::info!(%error, "failed to announce the restart; this node's services count as failed"),
+    if let Err(error) = consensus.propose_within(command, ANNOUNCE_TIMEOUT.get()).await {
+        tracing::info!(%error, "failed to announce the restart; this node's services count as failed");
     }
 }
 

@@ -5,7 +5,6 @@ use axum::response::Redirect;
 use axum::routing::get;
 use conclave_cluster_state::Command;
 use conclave_cluster_state::consul::ConsulCommand;
-use conclave_cluster_state::settings::{CLUSTER_VERSION, NODE_VERSION};
 use serde_json::{Value, json};
 
 use crate::support::{Client, Cluster, TestResponse, wait_for_response};
@@ -137,11 +136,6 @@ async fn the_ttl_of_a_check_does_not_run_while_its_node_restarts() {
     let cluster = Cluster::with_nodes(3).await;
     let service = json!({"Name": "web", "Check": {"TTL": "200ms", "Status": "passing"}});
     let restarting = &cluster.nodes[0];
-    let version = conclave_types::Feature::ConsulRestarts.since();
-    let versions = [1, 2, 3].map(|node| NODE_VERSION.of(node).put(&version));
-    for command in versions.into_iter().chain([CLUSTER_VERSION.put(&version)]) {
-        restarting.consensus.propose(command).await.unwrap();
-    }
     restarting.consensus.linearizable().await.unwrap();
     conclave_consul_api::announce_restart(&restarting.consensus).await;
     register(&restarting.client(), service.clone()).await;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_cluster_state::settings::COPYING_FILES;
 use conclave_cluster_state::NodePorts;
 use conclave_consensus::{
     AdminClient, BootstrapOptions, Consensus, JoinOptions, Profile, StartOptions, bootstrap_cluster, identity_dir,
@@ -213,7 +214,7 @@ async fn join_node(root: &Path, first: &Node, number: usize) -> Node {
     let identity = NodeIdentity::load(&identity_dir(&first.dir)).unwrap();
     let admin = AdminClient::new(identity, "127.0.0.1", first.peer).unwrap();
     let token = admin.create_join_token(Duration::from_secs(60)).await.unwrap();
-    join(&JoinOptions {
+    let joined = join(&JoinOptions {
         replaces: None,
         data_dir: dir.clone(),
         node_name: format!("node{number}"),
@@ -224,6 +225,8 @@ async fn join_node(root: &Path, first: &Node, number: usize) -> Node {
     })
     .await
     .unwrap();
+    // These nodes have no files to copy.
+    admin.propose(COPYING_FILES.of(joined.node_id).clear()).await.unwrap();
     Node::start(dir, listeners)
 }
 

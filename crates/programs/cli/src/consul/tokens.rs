@@ -6,7 +6,6 @@ use conclave_cluster_state::Rejection;
 use conclave_cluster_state::consul::{ALL_SERVICES, NamedToken, TokenScope};
 use conclave_cluster_state::settings::CONSUL_TOKEN;
 use conclave_consensus::ConsensusError;
-use conclave_types::Feature;
 use serde_json::json;
 
 use crate::cluster::NodeArgs;
@@ -94,9 +93,6 @@ async fn create(arguments: CreateArgs) -> Result<()> {
         read_only: arguments.read_only,
     };
     validate(name, &scope)?;
-    let current = fetch_state(node).await?.cluster_version();
-    let needed = Feature::ConsulTokens.since();
-    ensure!(current >= needed, Rejection::NeedsClusterVersion { needed, current });
     let (secret, token) = conclave_consul_api::new_named_token(name, scope);
     match admin.propose(CONSUL_TOKEN.of(name).swap(None, &token)).await {
         Err(ConsensusError::Rejected(Rejection::SettingChanged(_))) => {

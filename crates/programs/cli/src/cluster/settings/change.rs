@@ -14,7 +14,6 @@ use conclave_net::{ClusterKey, PublicCertificate};
 use conclave_postgres::parameters::Parameters;
 use conclave_runtime::clock;
 use conclave_settings::{ClusterSettings, HIDDEN, node_retention, shortened_retention};
-use conclave_types::Feature;
 use nix::unistd::{Uid, User};
 use serde_json::{Value, json};
 
@@ -153,10 +152,6 @@ impl<'a> Change<'a> {
         if self.settings.values == self.before.values {
             return Ok(());
         }
-        let current = self.state.cluster_version();
-        let needed = Feature::ClusterSettings.since();
-        ensure!(current >= needed, Rejection::NeedsClusterVersion { needed, current });
-
         let temporary = tempfile::tempdir_in(&self.config.data_dir).context("create a directory in data_dir")?;
         let dir = temporary.path().join("files");
         self.settings.write_files(&dir)?;
