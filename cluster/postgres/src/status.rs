@@ -88,7 +88,7 @@ impl Database {
 
     fn is_departing(&self) -> bool {
         let members = self.consensus.state().borrow().members();
-        members.is_some_and(|members| members.departing().contains(&self.consensus.me()))
+        members.departing().contains(&self.consensus.me())
     }
 
     fn pending_change(&self, database: &DatabaseState) -> Option<Problem> {
@@ -145,7 +145,10 @@ fn missing_writes(database: &DatabaseState, observation: &Observation) -> Option
 }
 
 fn damage(details: &ManagedPostgres, wanted: Option<Role>) -> Option<Problem> {
-    let checksums = details.checksums.as_ref().filter(|checksums| checksums.damaged)?;
+    let checksums = &details.checksums;
+    if !checksums.damaged {
+        return None;
+    }
     let is_running = details.observation.copy.repair.is_some_and(|repair| repair.is_running);
     let next_step = match &checksums.rebuild_failure {
         _ if is_running => "it is copying the primary".to_owned(),

@@ -11,7 +11,7 @@ use conclave_consensus::{AdminClient, Consensus, ConsensusError};
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock};
 use conclave_status::ClusterStatus;
-use conclave_status::rolling_restart::{Action, RestartOptions, RollingRestart, View, driver};
+use conclave_status::rolling_restart::{Action, RestartOptions, RollingRestart, View};
 use tokio::time::Instant;
 
 use crate::StatusCollector;
@@ -19,6 +19,8 @@ use crate::StatusCollector;
 const STATE: Setting<RollingRestart> = rolling_restart();
 /// Interval at which a node checks whether a restart has begun.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between the leader's actions.
+const ACTION_INTERVAL: Duration = Duration::from_millis(150);
 /// Interval at which a node that has not restarted yet is sent its request again.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -27,9 +29,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 /// # Errors
 /// Fails if it cannot be decoded.
 pub fn stored_restart(state: &ClusterState) -> Result<Option<RollingRestart>, SettingError> {
-    Ok(state
-        .setting(&STATE)?
-        .map(|stored| stored.unless_interrupted(clock::now())))
+    Ok(state.setting(&STATE)?.map(RollingRestart::unless_interrupted))
 }
 
 /// Plans and stores a rolling restart.
@@ -47,9 +47,9 @@ pub async fn start_restart(
     Ok(planned)
 }
 
-/// The timers of the process that drives a restart: a manager, or the command if all managers are older.
+/// The timers of the leader that drives a restart.
 #[derive(Default)]
-pub struct RestartDriver {
+struct RestartDriver {
     /// The restart's ID and number of remaining steps, and the time at which these were first seen.
     step: Option<((Option<String>, usize), Instant)>,
     unhealthy_since: Option<Instant>,
@@ -58,14 +58,8 @@ pub struct RestartDriver {
 }
 
 impl RestartDriver {
-    /// Interval between the calls of [`Self::advance`].
-    pub const INTERVAL: Duration = Duration::from_millis(150);
-
-    /// Takes the next action. Returns the new state if that was stored.
-    ///
-    /// # Errors
-    /// Fails if the action fails. The next call decides again.
-    pub async fn advance(
+    /// Takes the next action. Returns the new state if that was stored. After an error, the next call decides again.
+    async fn advance(
         &mut self,
         admin: &AdminClient,
         restart: &RollingRestart,
@@ -135,7 +129,7 @@ async fn store(
     Ok(next)
 }
 
-/// Starts the job that drives each rolling restart while this node is responsible for it.
+/// Starts the job that drives each rolling restart while this node is the leader.
 pub fn start_restart_driver(
     name: &'static str,
     consensus: Consensus,
@@ -165,15 +159,15 @@ impl Work for RestartJob {
     async fn round(&mut self) -> RoundResult {
         self.delay = IDLE_INTERVAL;
         let stored = stored_restart(&self.consensus.state().borrow())?;
-        if !stored.is_some_and(|restart| restart.needs_driver()) {
+        if !stored.is_some_and(|restart| restart.is_running()) {
             return Ok(Round::Done);
         }
         let status = self.collector.status().await;
-        if driver(&status) == Some(self.consensus.me()) {
-            self.delay = RestartDriver::INTERVAL;
+        if status.leader.as_ref().map(|leader| leader.id) == Some(self.consensus.me()) {
+            self.delay = ACTION_INTERVAL;
             self.advance(&status).await?;
         } else {
-            self.delay = RestartDriver::INTERVAL * 2;
+            self.delay = ACTION_INTERVAL * 2;
             self.timers = RestartDriver::default();
         }
         Ok(Round::Done)
@@ -188,7 +182,7 @@ impl RestartJob {
     async fn advance(&mut self, status: &ClusterStatus) -> Result<(), ConsensusError> {
         // A manager that has just started replays old states of the restart.
         let state = self.consensus.linearizable().await?;
-        let Some(restart) = stored_restart(&state)?.filter(RollingRestart::needs_driver) else {
+        let Some(restart) = stored_restart(&state)?.filter(RollingRestart::is_running) else {
             return Ok(());
         };
         let is_cancelled = Some(state.setting_or_default(&ROLLING_RESTART_CANCELLED)) == restart.id;

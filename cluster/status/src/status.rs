@@ -132,7 +132,7 @@ pub struct ClusterStatus {
     /// The latest time to which the database, the files and the keys can all be restored from the backups.
     #[serde(default)]
     pub recovery_point: Option<jiff::Timestamp>,
-    /// The cluster version, and whether a rollback is possible. Versions before 0.4 do not report it.
+    /// The cluster version, and whether a rollback is possible.
     #[serde(default)]
     pub upgrade: Option<crate::UpgradeStatus>,
     /// The leader. It is absent while the responding node has no quorum.

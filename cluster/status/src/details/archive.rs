@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct ArchiveDetails {
     #[serde(flatten)]
     pub wal: WalArchiveDetails,
-    /// The archive of files and cluster state. Releases that archive only the database lack it.
+    /// The archive of files and cluster state.
     pub files: Option<StateArchiveDetails>,
     pub backup: BackupDetails,
     /// The reason why this node cannot use the cluster's backup target.

@@ -17,10 +17,10 @@ pub struct ExecutorDetails {
     pub operations: usize,
     /// The number of operations that wait for a slot.
     pub waiting: usize,
-    /// Whether the node takes no new work. It is absent if the node's release cannot be drained.
-    pub drained: Option<bool>,
-    /// The number of executions whose code ends with the manager. Version 0.3 does not report it.
-    pub custom_workflows: Option<usize>,
+    /// Whether the node takes no new work.
+    pub drained: bool,
+    /// The number of executions whose code ends with the manager.
+    pub custom_workflows: usize,
     /// The sandbox protections that the machine lacks, each with its reason.
     pub missing_protections: BTreeMap<String, String>,
 }
@@ -28,7 +28,7 @@ pub struct ExecutorDetails {
 impl ExecutorDetails {
     /// Returns whether the node takes no new work, and has finished all that it had.
     pub fn is_drained_and_idle(&self) -> bool {
-        self.drained == Some(true) && self.running + self.operations + self.waiting == 0
+        self.drained && self.running + self.operations + self.waiting == 0
     }
 }
 

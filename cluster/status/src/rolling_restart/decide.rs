@@ -46,6 +46,8 @@ impl RollingRestart {
         // A change of the backup target is complete only when the last node has restarted.
         let errors = status.causes_from(Severity::Error);
         let problems = errors.filter(|cause| !cause.what.ends_with("/archive"));
+        // One user's request can raise this cause, and a restart is often its remedy.
+        let problems = problems.filter(|cause| cause.code != crate::CauseCode::InternalErrors);
         describe(problems.filter(|cause| !self.known_problems.contains(&cause.what)))
     }
 
@@ -84,14 +86,10 @@ impl RollingRestart {
         else {
             return self.wait_or_fail(view, view.unhealthy_for, "a healthy cluster");
         };
-        // A release that ignores drains would disagree with the others about the owners of executions.
-        let mut executors = view.status.reports().filter_map(NodeReport::executor);
-        let is_supported = executors.all(|executor| executor.drained.is_some());
         let timeout = self.options.workflow_timeout_seconds.map(Duration::from_secs);
         let has_timed_out = timeout.is_some_and(|timeout| view.step_age >= timeout);
-        let is_drained = work.drained == Some(true);
-        let is_idle = is_drained && work.running == 0;
-        if !is_supported || has_timed_out || (is_idle && was_idle) {
+        let is_idle = work.drained && work.running == 0;
+        if has_timed_out || (is_idle && was_idle) {
             return self.store(Self::finish_step);
         }
         if is_idle != was_idle {
@@ -102,9 +100,8 @@ impl RollingRestart {
                 }
             });
         }
-        // Version 0.3 does not count custom workflows, so each of its executions may be one.
-        let has_custom_workflows = work.custom_workflows.unwrap_or(work.running) > 0;
-        let is_waiting = has_custom_workflows || is_drained;
+        let has_custom_workflows = work.custom_workflows > 0;
+        let is_waiting = has_custom_workflows || work.drained;
         let can_take_work = |other: &NodeStatus| other.id != node.id && !view.drained.contains(&other.id);
         // A workflow may wait for executions that it starts, and perhaps only this node can run them.
         let must_take_work = has_custom_workflows && !view.status.nodes.iter().any(can_take_work);
@@ -189,7 +186,7 @@ impl RollingRestart {
                 return Action::SetDrained(node.id, false);
             }
             let work = node.report.as_ref().and_then(NodeReport::executor);
-            if work.is_some_and(|work| work.drained == Some(true)) && view.step_age < REPORT_TIMEOUT {
+            if work.is_some_and(|work| work.drained) && view.step_age < REPORT_TIMEOUT {
                 return Action::Wait;
             }
         }

@@ -10,17 +10,12 @@ mod simulation;
 
 use std::collections::BTreeSet;
 
-use conclave_cluster_state::NodeId;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{Cause, CauseCode, ClusterStatus, NodeReport, Severity};
 pub use decide::{Action, View};
-
-/// The command of an earlier release drives a restart itself. Its longest step takes 600 s, so it has been interrupted
-/// if it has reported nothing for this long.
-const COMMAND_TIMEOUT_SECONDS: i64 = 700;
 
 /// Whether a rolling restart has ended, and how.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -41,14 +36,14 @@ pub struct RestartOptions {
     pub workflow_timeout_seconds: Option<u64>,
 }
 
-/// The state of a rolling restart. Earlier releases store and read only its first three fields.
+/// The state of a rolling restart. Version 0.3 stored only its first three fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RollingRestart {
     pub status: RestartStatus,
     /// The current step, or the result.
     pub message: String,
     pub updated_at: Timestamp,
-    /// It is absent if the command of an earlier release drives the restart.
+    /// It is absent in a state that version 0.3 stored.
     #[serde(default)]
     pub id: Option<String>,
     /// Increases with each change of this state.
@@ -135,7 +130,7 @@ impl RollingRestart {
         if let Some(drill) = &status.drill {
             return Err(format!("cannot restart: {}. Wait for its end", drill.describe()));
         }
-        if let Some(running) = Self::in_progress(status, now) {
+        if let Some(running) = Self::in_progress(status) {
             return Err(format!(
                 "a rolling restart is already running: {}. `conclave cluster restart --cancel` ends it",
                 running.message
@@ -157,7 +152,7 @@ impl RollingRestart {
             message: "starting".into(),
             updated_at: now,
             id: Some(id),
-            revision: Self::latest(status, now).map_or(0, |previous| previous.revision + 1),
+            revision: Self::latest(status).map_or(0, |previous| previous.revision + 1),
             options,
             known_problems: problems().map(|cause| cause.what.clone()).collect(),
             steps: plan_steps(options, status),
@@ -167,48 +162,30 @@ impl RollingRestart {
         })
     }
 
-    /// The console of an earlier release stores the message `starting`, and then runs the command that plans the
-    /// restart.
-    fn is_in_progress(&self) -> bool {
-        self.status == RestartStatus::Running && (self.id.is_some() || self.message != "starting")
+    pub fn is_running(&self) -> bool {
+        self.status == RestartStatus::Running
     }
 
     /// Returns the restart that is running, if there is one.
-    pub fn in_progress(status: &ClusterStatus, now: Timestamp) -> Option<Self> {
-        Self::latest(status, now).filter(Self::is_in_progress)
+    pub fn in_progress(status: &ClusterStatus) -> Option<Self> {
+        Self::latest(status).filter(Self::is_running)
     }
 
     /// Returns the newest state that any node reports.
-    pub fn latest(status: &ClusterStatus, now: Timestamp) -> Option<Self> {
+    pub fn latest(status: &ClusterStatus) -> Option<Self> {
         let states = status.reports().filter_map(NodeReport::restart);
-        let newest = states.max_by_key(|state| state.revision)?;
-        Some(newest.clone().unless_interrupted(now))
+        states.max_by_key(|state| state.revision).cloned()
     }
 
-    /// Marks a restart as failed if the command of an earlier release has stopped driving it.
+    /// Marks a restart that version 0.3 left unfinished as failed. Its state has no steps that a leader could continue.
     #[must_use]
-    pub fn unless_interrupted(mut self, now: Timestamp) -> Self {
-        let is_silent = now.duration_since(self.updated_at).as_secs().abs() > COMMAND_TIMEOUT_SECONDS;
-        if self.id.is_none() && self.status == RestartStatus::Running && is_silent {
+    pub fn unless_interrupted(mut self) -> Self {
+        if self.id.is_none() && self.is_running() {
             self.status = RestartStatus::Failed;
             self.message = format!("interrupted while {}", self.message);
         }
         self
     }
-
-    /// Returns whether the restart is waiting for a driver's next action.
-    pub fn needs_driver(&self) -> bool {
-        self.id.is_some() && self.status == RestartStatus::Running
-    }
-}
-
-/// Returns the node that drives a restart: the leader or, while that runs an earlier release, the first node that
-/// does not. Without such a node, the command drives the restart.
-pub fn driver(status: &ClusterStatus) -> Option<NodeId> {
-    let leader = status.leader.as_ref().map(|leader| leader.id);
-    let able = status.reports().filter(|report| report.parts.restart.is_some());
-    able.map(|report| report.node)
-        .min_by_key(|id| (Some(*id) != leader, *id))
 }
 
 fn plan_steps(options: RestartOptions, status: &ClusterStatus) -> Vec<Step> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use conclave_cluster_state::NodeId;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -57,8 +58,8 @@ impl World {
         report.started_at = Timestamp::from_second(model.starts.into()).ok();
         report.parts.executor = component(ExecutorDetails {
             running,
-            custom_workflows: Some(running),
-            drained: Some(self.drained.contains(&node.id)),
+            custom_workflows: running,
+            drained: self.drained.contains(&node.id),
             ..ExecutorDetails::default()
         });
         if let Some(PostgresDetails::Managed(server)) = &mut report.parts.postgres.as_mut().unwrap().details {
@@ -186,7 +187,7 @@ fn run(seed: u64) -> RollingRestart {
         healthy_at: 0,
     };
     let mut state = RollingRestart::plan("run".into(), options, &world.status(), Timestamp::UNIX_EPOCH).unwrap();
-    while state.needs_driver() {
+    while state.is_running() {
         world.now += 1;
         assert!(world.now < MAX_TICKS, "the restart does not end: {state:?}");
         world.inject_faults();
@@ -238,16 +239,22 @@ fn only_problems_that_a_restart_worsens_block_it() {
 }
 
 #[test]
-fn the_leader_drives_unless_its_release_cannot() {
+fn no_restart_begins_while_another_is_running() {
     let mut status = assessed(3, |_, _| {});
-    assert_eq!(driver(&status), None);
     let state = RollingRestart::plan("run".into(), RestartOptions::default(), &status, Timestamp::UNIX_EPOCH).unwrap();
-    for index in [2, 0] {
-        status.nodes[index].report.as_mut().unwrap().parts.restart = component(state.clone());
-        assert_eq!(driver(&status), Some(status.nodes[index].id));
-    }
+    status.nodes[2].report.as_mut().unwrap().parts.restart = component(state.unless_interrupted());
     let second = RollingRestart::plan("next".into(), RestartOptions::default(), &status, Timestamp::UNIX_EPOCH);
     assert!(second.unwrap_err().contains("already running"));
+}
+
+#[test]
+fn a_stored_restart_without_steps_counts_as_interrupted() {
+    let stored = r#"{"status": "running", "message": "restarting node2", "updated_at": "2026-01-01T00:00:00Z"}"#;
+    let restart = serde_json::from_str::<RollingRestart>(stored)
+        .unwrap()
+        .unless_interrupted();
+    assert_eq!(restart.status, RestartStatus::Failed);
+    assert_eq!(restart.message, "interrupted while restarting node2");
 }
 
 #[test]

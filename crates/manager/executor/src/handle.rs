@@ -87,8 +87,8 @@ impl Executor {
             running,
             operations: operations + self.inner.without_permit.count(),
             waiting,
-            drained: Some(self.is_drained()),
-            custom_workflows: Some(self.lock_recorders().len()),
+            drained: self.is_drained(),
+            custom_workflows: self.lock_recorders().len(),
             ..ExecutorDetails::default()
         }
     }

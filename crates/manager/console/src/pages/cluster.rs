@@ -38,7 +38,7 @@ const COMPONENTS: [(&str, &str); 12] = [
 
 fn is_drained(node: &NodeStatus) -> bool {
     let executor = node.report.as_ref().and_then(NodeReport::executor);
-    executor.is_some_and(|executor| executor.drained == Some(true))
+    executor.is_some_and(|executor| executor.drained)
 }
 
 /// The parts of the page that need the database. The page must work without them, and then offers no actions.

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use conclave_status::NodeReport;
 use serde_json::json;
 
 use super::NodeArgs;
@@ -16,11 +15,6 @@ pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> 
     let started = Instant::now();
     let inspection = admin.inspect().await?;
     let id = inspection.node(name)?.id;
-    // Managers that disagree about the available nodes would leave some executions without an owner.
-    let predates_draining = |report: &&NodeReport| report.executor().is_some_and(|work| work.drained.is_none());
-    if let Some(NodeReport { name: old, .. }) = fetch_status(&config).await?.reports().find(predates_draining) {
-        bail!("cannot drain {name}: {old} runs an earlier release that does not support draining; upgrade it first");
-    }
     let report = |text: &str| {
         if !node.is_json() {
             eprintln!("{text}");

@@ -1,6 +1,4 @@
-//! `conclave cluster restart`: starts or cancels a rolling restart, and shows its progress.
-//!
-//! The leader drives the restart. This command takes over only while every running manager is of an earlier release.
+//! `conclave cluster restart`: starts or cancels a rolling restart, which the leader drives, and shows its progress.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +6,9 @@ use anyhow::{Context, Result, bail};
 use conclave_cluster_state::settings::ROLLING_RESTART_CANCELLED;
 use conclave_config::NodeConfig;
 use conclave_consensus::AdminClient;
-use conclave_runtime::clock;
-use conclave_status::rolling_restart::{RestartOptions, RestartStatus, RollingRestart, driver};
+use conclave_status::rolling_restart::{RestartOptions, RestartStatus, RollingRestart};
 use conclave_status::{CauseCode, Severity};
-use conclave_status_api::{RestartDriver, start_restart};
+use conclave_status_api::start_restart;
 use serde_json::json;
 
 use super::NodeArgs;
@@ -20,8 +17,7 @@ use crate::interrupt::Interrupts;
 
 /// How long the local node may be silent. It is restarted too, and may have a lot to replay.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long the command waits for a silent manager that might drive the restart.
-const DRIVER_WAIT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool, workflow_timeout: Option<u64>) -> Result<()> {
     let (config, admin) = node.connect()?;
@@ -69,12 +65,8 @@ pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool, workflow_timeo
 
 pub(super) async fn cancel(node: &NodeArgs) -> Result<()> {
     let (config, admin) = node.connect()?;
-    let latest = RollingRestart::latest(&fetch_status(&config).await?, clock::now());
-    let running = latest.filter(|restart| restart.status == RestartStatus::Running);
+    let running = RollingRestart::in_progress(&fetch_status(&config).await?);
     let restart = running.context("no rolling restart is running")?;
-    if restart.id.is_none() {
-        bail!("the command of an earlier release is driving this restart: interrupt that command");
-    }
     let mut follower = Follower::new(node, config, admin, restart);
     follower.cancel().await?;
     node.print_result(
@@ -90,9 +82,6 @@ struct Follower<'a> {
     admin: AdminClient,
     /// The newest known state.
     restart: RollingRestart,
-    timers: RestartDriver,
-    /// The last time at which all managers responded, or one of them drove the restart.
-    last_driven: Instant,
     is_cancelled: bool,
     is_cancellation_stored: bool,
 }
@@ -104,8 +93,6 @@ impl<'a> Follower<'a> {
             config,
             admin,
             restart,
-            timers: RestartDriver::default(),
-            last_driven: Instant::now(),
             is_cancelled: false,
             is_cancellation_stored: false,
         }
@@ -119,7 +106,7 @@ impl<'a> Follower<'a> {
     /// Waits until the restart has ended. Errors are retried, because the local node may be the one that is restarting.
     async fn follow(&mut self) -> Result<()> {
         let mut last_response = Instant::now();
-        while self.restart.status == RestartStatus::Running {
+        while self.restart.is_running() {
             match self.poll().await {
                 Ok(()) => last_response = Instant::now(),
                 Err(error) if last_response.elapsed() >= RESPONSE_TIMEOUT => {
@@ -128,7 +115,7 @@ impl<'a> Follower<'a> {
                 }
                 Err(_restarting) => {}
             }
-            tokio::time::sleep(RestartDriver::INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -144,21 +131,7 @@ impl<'a> Follower<'a> {
             self.is_cancellation_stored = true;
         }
         let status = fetch_status(&self.config).await?;
-        let mut next = RollingRestart::latest(&status, clock::now());
-        // A manager that does not respond may be able to drive the restart, and may have advanced it. If it stays
-        // silent, the command must end the restart.
-        let has_driver = driver(&status).is_some();
-        let have_all_responded = status.reports().count() == status.nodes.len();
-        if has_driver || have_all_responded {
-            self.last_driven = Instant::now();
-        }
-        if !has_driver && (have_all_responded || self.last_driven.elapsed() >= DRIVER_WAIT) {
-            next = self
-                .timers
-                .advance(&self.admin, &self.restart, &status, self.is_cancelled)
-                .await?;
-        }
-        match next {
+        match RollingRestart::latest(&status) {
             Some(next) if next.id == self.restart.id && next.revision > self.restart.revision => self.show(next),
             Some(next) if next.id != self.restart.id && next.revision >= self.restart.revision => {
                 self.restart.status = RestartStatus::Failed;
@@ -170,7 +143,7 @@ impl<'a> Follower<'a> {
     }
 
     fn show(&mut self, next: RollingRestart) {
-        if next.status == RestartStatus::Running && next.message != self.restart.message && !self.node.is_json() {
+        if next.is_running() && next.message != self.restart.message && !self.node.is_json() {
             eprintln!("{} …", next.message);
         }
         self.restart = next;

@@ -91,7 +91,7 @@ pub(super) async fn cancel(node: &NodeArgs, name: &str) -> Result<()> {
 }
 
 fn checksums<'a>(status: &'a ClusterStatus, name: &str) -> Option<&'a ChecksumDetails> {
-    status.report(name)?.managed_postgres()?.checksums.as_ref()
+    Some(&status.report(name)?.managed_postgres()?.checksums)
 }
 
 /// Returns whether a node is one of two, so that writes must wait for its rebuild.
@@ -104,10 +104,6 @@ fn pauses_writes(status: &ClusterStatus, node: NodeId) -> bool {
 fn check<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a NodeStatus> {
     let node = status.node(name).context("no node has that name")?;
     ensure!(node.report.is_some(), "it is not responding: start it first");
-    ensure!(
-        checksums(status, name).is_some(),
-        "it runs an earlier release: upgrade it first"
-    );
     let config = status.database.as_ref().context("the cluster has no database yet")?;
     let is_primary = config.primary == node.id;
     ensure!(
@@ -157,10 +153,7 @@ mod tests {
         let mut status = example::assessed(size, |_, _| ());
         for report in status.nodes.iter_mut().filter_map(|node| node.report.as_mut()) {
             if let Some(PostgresDetails::Managed(server)) = &mut report.parts.postgres.as_mut().unwrap().details {
-                server.checksums = Some(ChecksumDetails {
-                    damaged,
-                    ..ChecksumDetails::default()
-                });
+                server.checksums.damaged = damaged;
             }
         }
         change(&mut status);
@@ -181,7 +174,7 @@ mod tests {
         let damage_primary = |status: &mut ClusterStatus| {
             let postgres = status.nodes[0].report.as_mut().unwrap().parts.postgres.as_mut();
             if let Some(PostgresDetails::Managed(server)) = &mut postgres.unwrap().details {
-                server.checksums.as_mut().unwrap().damaged = true;
+                server.checksums.damaged = true;
             }
         };
         assert!(error(3, "node2", false, damage_primary).starts_with("the primary, node1, is damaged"));
