@@ -16,7 +16,7 @@ pub struct DrillLock {
     pub run: Uuid,
     /// The time after which another drill may take the lock, so that a killed drill does not keep it.
     pub until: Timestamp,
-    /// The ID of the drill's report. Release 0.4 records neither this ID nor the fault.
+    /// The ID of the drill's report. A lock that version 0.4 stored has none.
     pub drill: Option<u64>,
     /// The drill's latest fault.
     pub fault: Option<FaultWindow>,
@@ -47,10 +47,8 @@ impl DrillLock {
 
     /// Returns whether the drill was disturbing this node at this time.
     pub fn affects(&self, node: &str, at: Timestamp) -> bool {
-        match &self.fault {
-            Some(fault) => fault.node == node && (fault.from..=fault.until).contains(&at),
-            None => self.drill.is_none() && self.is_held_at(at),
-        }
+        let is_affected = |fault: &FaultWindow| fault.node == node && (fault.from..=fault.until).contains(&at);
+        self.fault.as_ref().is_some_and(is_affected)
     }
 
     /// Returns whether the drill's fault explains an outage. The fault of a standby can stall writes while it lasts,

@@ -13,7 +13,7 @@ const RENEWAL_DELAY: SignedDuration = SignedDuration::from_secs(2);
 /// The drill that is running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct RunningDrill {
-    /// The ID of its report. A drill of release 0.4 has none.
+    /// The ID of its report.
     pub id: Option<u64>,
     /// The node that has the drill's fault, or is recovering from it.
     pub node: Option<String>,

@@ -13,7 +13,7 @@ use super::{DrillLock, DrillOutcome, DrillReport};
 const RETENTION: SignedDuration = SignedDuration::from_hours(430 * 24);
 /// The maximum number of reports. It is enough for a daily and a weekly drill.
 const CAPACITY: u64 = 500;
-/// The number of reports in the ring that release 0.4 reads and writes.
+/// The number of unsigned reports in the ring that version 0.4 stored. The ring is only read.
 const LEGACY_CAPACITY: u64 = 20;
 
 /// A report with the signature of the node on which the drill ran.
@@ -80,7 +80,7 @@ fn locations(state: &ClusterState) -> Result<BTreeMap<u64, Location>, SettingErr
     for (slot, header) in headers(state)? {
         found.push((header, Location::Slot(slot)));
     }
-    // After a rollback, release 0.4 can reuse the ID of a drill that was killed. The later drill wins.
+    // The ring can hold a copy of a signed report, or reuse the ID of a drill that was killed. The later entry wins.
     found.sort_by_key(|(header, _)| header.started_at);
     let by_id = found.into_iter().map(|(header, location)| (header.id, location));
     Ok(by_id.collect())
@@ -179,19 +179,6 @@ impl DrillReport {
         };
         record(slot).put(&DrillRecord { header, signed })
     }
-
-    /// Returns the command that stores a copy for release 0.4. That release cannot read unknown values, so the copy
-    /// omits the steps and objectives that have one.
-    pub fn legacy_store_command(&self) -> Command {
-        let mut copy = self.clone();
-        copy.objectives.retain(|objective| objective.measured.is_some());
-        copy.steps.retain(|step| {
-            let times = [step.pause_seconds, step.healing_seconds];
-            let counts = [step.acknowledged, step.failed, step.lost];
-            !times.contains(&None) && !counts.contains(&None)
-        });
-        drill_report().of(self.id % LEGACY_CAPACITY).put(&copy)
-    }
 }
 
 #[cfg(test)]
@@ -249,6 +236,25 @@ mod tests {
     }
 
     #[test]
+    fn unsigned_reports_are_read_unless_a_signed_one_has_their_id() {
+        let mut log = Record::default();
+        let mut unsigned = report(1, day(1));
+        unsigned.steps.push(StepReport {
+            step: "packet-loss:primary".into(),
+            ..StepReport::default()
+        });
+        let mut signed = report(2, day(2));
+        log.apply(drill_report().of(1).put(&unsigned));
+        log.apply(drill_report().of(2).put(&signed));
+        signed.steps.push(StepReport::default());
+        store(&mut log, &signed);
+
+        assert_eq!(DrillReport::newest(&log.state, 5, day(3)).unwrap(), [signed, unsigned]);
+        assert!(DrillReport::find_signed(&log.state, 1).unwrap().is_none());
+        assert!(DrillReport::find_signed(&log.state, 2).unwrap().is_some());
+    }
+
+    #[test]
     fn a_killed_drill_has_not_passed() {
         let mut log = Record::default();
         log.apply(LATEST_DRILL.put(&(1, true)));
@@ -261,10 +267,7 @@ mod tests {
         log.apply(lock.store_command());
         let mut running = report(2, day(1));
         running.outcome = DrillOutcome::Running;
-        running.steps.push(StepReport::default());
         store(&mut log, &running);
-        log.apply(running.legacy_store_command());
-        assert_eq!(log.state.settings()["drill.report.2"]["steps"], serde_json::json!([]));
 
         assert_eq!(DrillReport::newest(&log.state, 5, day(1)).unwrap(), [running]);
         assert_eq!(DrillReport::latest_result(&log.state, day(1)), Some((1, true)));

@@ -161,7 +161,6 @@ impl Client {
         match response.status {
             200 => serde_json::from_slice(&response.body)
                 .with_context(|| format!("{name} sent an unexpected response; does it run another release?")),
-            404 => bail!("{name} runs a release that does not support this drill; upgrade it first"),
             _ => bail!("{name}: {}", String::from_utf8_lossy(&response.body)),
         }
     }

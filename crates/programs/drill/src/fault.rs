@@ -158,7 +158,7 @@ impl Run<'_> {
         let mut file = LeaseFile::create(&self.runner.data_dir)?;
         let own_address = conclave_net::host_port(&self.own.address, self.own.ports.internal);
         let lease = Lease {
-            id: Some(file.id()),
+            id: file.id(),
             runner: (self.own.id != planned.target.id).then_some(own_address),
             // The runner ends the fault, so that it knows when that happened.
             max_duration: Duration::from_secs_f64(limits.max_duration) + LEASE_TTL.get(),

@@ -3,7 +3,6 @@
 use conclave_cluster_state::NodeId;
 use conclave_status::rolling_restart::RollingRestart;
 use conclave_status::{CauseCode, ClusterStatus};
-use jiff::Timestamp;
 
 use crate::measure::LastWrite;
 
@@ -127,8 +126,8 @@ pub(crate) fn other_failure(status: &ClusterStatus, target: NodeId) -> Option<St
 }
 
 /// Fails while a rolling restart is running, because the two could stop two nodes at once.
-pub(crate) fn ensure_no_restart(status: &ClusterStatus, now: Timestamp) -> anyhow::Result<()> {
-    match RollingRestart::in_progress(status, now) {
+pub(crate) fn ensure_no_restart(status: &ClusterStatus) -> anyhow::Result<()> {
+    match RollingRestart::in_progress(status) {
         Some(restart) => anyhow::bail!("a rolling restart is running: {}", restart.message),
         None => Ok(()),
     }
@@ -196,12 +195,12 @@ mod tests {
 
     #[test]
     fn no_fault_begins_during_a_rolling_restart() {
-        let now = Timestamp::UNIX_EPOCH;
+        let now = jiff::Timestamp::UNIX_EPOCH;
         let mut status = assessed(3, |_, _| {});
-        ensure_no_restart(&status, now).unwrap();
+        ensure_no_restart(&status).unwrap();
         let restart = RollingRestart::plan("run".into(), Default::default(), &status, now).unwrap();
         status.nodes[0].report.as_mut().unwrap().parts.restart = conclave_status::example::component(restart);
-        assert!(ensure_no_restart(&status, now).is_err());
+        assert!(ensure_no_restart(&status).is_err());
     }
 
     #[test]

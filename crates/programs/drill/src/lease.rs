@@ -83,8 +83,8 @@ impl Drop for LeaseFile {
 /// The affected node's side of a lease.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Lease {
-    /// The ID in the file. A runner of release 0.5 has no lease, and its fault lasts for `max_duration`.
-    pub(crate) id: Option<Uuid>,
+    /// The ID in the runner's file.
+    pub(crate) id: Uuid,
     /// The internal `host:port` of the runner's node, unless that is the affected one.
     pub(crate) runner: Option<String>,
     pub(crate) max_duration: Duration,
@@ -103,7 +103,7 @@ impl Lease {
     pub(crate) async fn wait_for_end(&self, data_dir: &Path, client: &Client) {
         tokio::select! {
             () = tokio::time::sleep(self.max_duration) => {}
-            () = self.wait_for_expiry(data_dir, client), if self.id.is_some() => {}
+            () = self.wait_for_expiry(data_dir, client) => {}
         }
     }
 
@@ -112,7 +112,7 @@ impl Lease {
         let mut deadline = Instant::now() + LEASE_TTL.get();
         while let Ok(response) = tokio::time::timeout_at(deadline, self.read_later(data_dir, client)).await {
             match response {
-                Ok(renewal) if renewal.map(|renewal| renewal.lease) != self.id => return,
+                Ok(renewal) if renewal.map(|renewal| renewal.lease) != Some(self.id) => return,
                 Ok(renewal) if renewal != last => {
                     last = renewal;
                     deadline = Instant::now() + LEASE_TTL.get();

@@ -27,7 +27,6 @@ pub(crate) enum Fault {
     /// Its manager, which handles the traffic of both Raft and the database, is suspended.
     Freeze,
     /// A share of the cluster traffic that it receives is dropped.
-    #[serde(alias = "packet-loss")]
     Loss,
     /// Its cluster traffic is dropped, while clients can still reach it.
     #[serde(alias = "partition")]

@@ -28,7 +28,7 @@ pub(crate) struct FaultRequest {
     pub(crate) options: FaultOptions,
     /// Only checks that the node supports the fault.
     pub(crate) is_dry_run: bool,
-    /// It is absent for a single event, and in the requests of release 0.5.
+    /// It is absent for a single event and for a dry run.
     pub(crate) lease: Option<Lease>,
     /// Whether the operator has accepted that the fault ends the node's custom workflows.
     #[serde(default)]
@@ -58,12 +58,12 @@ pub(crate) struct DrillState {
     pub(crate) change: Option<ChangeStage>,
     /// Whether the drill of `last_report` has passed.
     pub(crate) last_passed: Option<bool>,
-    /// It is 0 in the response of release 0.4.
+    /// Only a runner of version 0.6 reads it, which would otherwise store an unsigned copy of its report.
     #[serde(default)]
     pub(crate) cluster_version: u32,
-    /// The slot for the next report, if it was requested. Release 0.4 has no such slots.
+    /// The slot for the next report, if it was requested.
     pub(crate) next_slot: Option<u64>,
-    /// Whether the node ends a fault with its lease. Releases up to 0.5 do not.
+    /// Always true. Only a runner of version 0.6 reads it, which would otherwise refuse every lasting fault.
     #[serde(default)]
     pub(crate) has_leases: bool,
     /// The number of packets that the node's latest network fault has dropped.

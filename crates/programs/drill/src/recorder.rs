@@ -9,7 +9,6 @@ use conclave_cluster_state::{Command, NodeRecord};
 use conclave_consensus::AdminClient;
 use conclave_runtime::{FailureTimeout, Retry, Shutdown, clock};
 use conclave_status::{DrillLock, DrillReport, FaultWindow, SignedDrillReport};
-use conclave_types::Feature;
 use jiff::Timestamp;
 use tokio::sync::{Mutex, watch};
 use uuid::Uuid;
@@ -40,6 +39,8 @@ pub(crate) struct Recorder<'a> {
     nodes: &'a [NodeRecord],
     pub(crate) run: Uuid,
     pub(crate) drill: u64,
+    /// The slot that holds this drill's report.
+    slot: u64,
     /// The cluster's state before this drill.
     initial: DrillState,
     fault: watch::Sender<Option<InjectedFault>>,
@@ -56,6 +57,9 @@ impl<'a> Recorder<'a> {
             nodes,
             run: Uuid::now_v7(),
             drill: initial.last_report + 1,
+            slot: initial
+                .next_slot
+                .context("the node did not name a slot for the report")?,
             initial,
             fault: watch::Sender::default(),
             lock_writes: Mutex::default(),
@@ -133,20 +137,14 @@ impl<'a> Recorder<'a> {
 
     /// Signs and stores the report as it is so far.
     pub(crate) async fn store(&self, report: &DrillReport) -> Result<()> {
-        if let Some(slot) = self.initial.next_slot {
-            let json = serde_json::to_string(report)?;
-            let (signature, certificate) = self.client.identity.credentials.sign(json.as_bytes())?;
-            let signed = SignedDrillReport {
-                report: json,
-                signature: base64::engine::general_purpose::STANDARD.encode(signature),
-                certificate,
-            };
-            self.commit(report.store_command(slot, signed)).await?;
-        }
-        if !Feature::SignedDrillReports.is_enabled_in(self.initial.cluster_version) {
-            self.commit(report.legacy_store_command()).await?;
-        }
-        Ok(())
+        let json = serde_json::to_string(report)?;
+        let (signature, certificate) = self.client.identity.credentials.sign(json.as_bytes())?;
+        let signed = SignedDrillReport {
+            report: json,
+            signature: base64::engine::general_purpose::STANDARD.encode(signature),
+            certificate,
+        };
+        self.commit(report.store_command(self.slot, signed)).await
     }
 
     /// Stores the final report, and releases the lock from the end of the last fault.

@@ -130,14 +130,12 @@ impl Run<'_> {
     /// cleanup.
     async fn prepare(&mut self) -> Result<()> {
         let runner = self.runner;
-        if runner.outdated_node(self.nodes).await?.is_none() {
-            if let Err(error) = self.probes.use_rest(self.own).await {
-                (self.progress)(&format!("{error:#}; measuring at the internal port instead"));
-            }
-            let needs_address = self.probes.uses_rest || runner.via.is_some();
-            if needs_address && let Some(address) = runner.user_address().await? {
-                self.probes.use_address(address).await?;
-            }
+        if let Err(error) = self.probes.use_rest(self.own).await {
+            (self.progress)(&format!("{error:#}; measuring at the internal port instead"));
+        }
+        let needs_address = self.probes.uses_rest || runner.via.is_some();
+        if needs_address && let Some(address) = runner.user_address().await? {
+            self.probes.use_address(address).await?;
         }
         if self.probes.lacks_observers() && self.nodes.len() > 1 {
             (self.progress)("fewer than three nodes reach the virtual IP; measuring it from this machine instead");

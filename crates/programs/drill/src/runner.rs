@@ -180,7 +180,7 @@ impl Runner {
         self.faults.validate()?;
         let (inspection, own) = self.inspect().await?;
         let status = self.client.status(&own).await?;
-        ensure_no_restart(&status, clock::now())?;
+        ensure_no_restart(&status)?;
         if let Some(cause) = status.causes_from(self.refuses_from).next() {
             bail!(
                 "refusing to drill a cluster that is not healthy: {}: {}. {}",
@@ -199,12 +199,6 @@ impl Runner {
             self.restore_with.is_none() || inspection.backup_target.is_some(),
             "--restore: this cluster has no backup target"
         );
-        if let Some(node) = self.outdated_node(&inspection.nodes).await? {
-            ensure!(
-                self.via.is_none(),
-                "--via: {node} runs an earlier release; upgrade it first"
-            );
-        }
         for step in plan {
             self.check_step(step).await?;
         }
@@ -214,16 +208,6 @@ impl Runner {
     pub(crate) async fn is_running_elsewhere(&self) -> Result<bool> {
         let (_, own) = self.inspect().await?;
         Ok(self.client.state(&own).await?.is_locked())
-    }
-
-    /// Returns the name of a node that runs a release up to 0.5, whose faults have no lease.
-    pub(crate) async fn outdated_node(&self, nodes: &[NodeRecord]) -> Result<Option<String>> {
-        for node in nodes {
-            if !self.client.state(node).await?.has_leases {
-                return Ok(Some(node.name.clone()));
-            }
-        }
-        Ok(None)
     }
 
     /// Connects to the given URL, or else to the virtual IP if the cluster has one.
@@ -245,12 +229,6 @@ impl Runner {
     async fn check_step(&self, step: &Step) -> Result<()> {
         let (inspection, _) = self.inspect().await?;
         self.resolve(step).await?;
-        if let Some(node) = self.outdated_node(&inspection.nodes).await? {
-            ensure!(
-                !step.fault.is_lasting(),
-                "cannot run {step}: {node} runs an earlier release, which cannot end a fault early; upgrade it first"
-            );
-        }
         let request = FaultRequest {
             run: Uuid::nil(),
             fault: step.fault,
@@ -295,7 +273,6 @@ impl Runner {
         let nodes = &inspection.nodes;
         let status = self.client.status(&own).await?;
         let state = self.client.state_with_slot(&own).await?;
-        let signed_by = state.next_slot.map(|_| self.node_name.clone());
         let recorder = Recorder::start(&self.client, nodes, state).await?;
         let is_scheduled = self.operator.is_none();
         let report = DrillReport {
@@ -309,7 +286,7 @@ impl Runner {
                 .reason
                 .clone()
                 .or(is_scheduled.then(|| "Scheduled switchover test".into())),
-            signed_by,
+            signed_by: Some(self.node_name.clone()),
             version: Some(env!("CARGO_PKG_VERSION").into()),
             nodes: status.nodes.iter().map(describe_node).collect(),
             plan: plan.iter().map(ToString::to_string).collect(),

@@ -93,7 +93,7 @@ impl DrillTarget {
             "another drill has started"
         );
         let status = self.status.status().await;
-        ensure_no_restart(&status, clock::now())?;
+        ensure_no_restart(&status)?;
         if let Some(cause) = status.causes_from(Severity::Error).next() {
             bail!("the cluster is not healthy: {}: {}", cause.what, cause.why);
         }
@@ -109,32 +109,28 @@ impl DrillTarget {
             .and_then(|database| Process::running(database.status().process?));
         let config_file = self.config_file.clone().unwrap_or_default();
         let manager = std::process::id().cast_signed();
-        let lease = request.lease.clone().unwrap_or(Lease {
-            id: None,
-            runner: None,
-            max_duration: request.options.wait_for(request.fault),
-        });
-        let process_fault = |kill| ProcessFault {
+        let lease = || request.lease.clone().context("a lasting fault needs a lease");
+        let process_fault = |kill, lease| ProcessFault {
             manager,
             kill,
             config_file,
-            lease: lease.clone(),
+            lease,
         };
         match request.fault {
             // The runner performs the switchover.
             Fault::Switchover => {}
             Fault::KillDatabase => postmaster.context("PostgreSQL is not running")?.signal(Signal::SIGKILL),
-            Fault::Freeze => process_fault(None).spawn(&self.program, &self.tasks)?,
+            Fault::Freeze => process_fault(None, lease()?).spawn(&self.program, &self.tasks)?,
             Fault::Kill => {
                 let servers = postmaster
                     .map(|server| server.pid)
                     .into_iter()
                     .chain(self.broker.status().borrow().pid);
-                process_fault(Some(servers.collect())).spawn(&self.program, &self.tasks)?;
+                process_fault(Some(servers.collect()), lease()?).spawn(&self.program, &self.tasks)?;
             }
             Fault::Cut | Fault::Loss => {
                 let loss_percent = (request.fault == Fault::Loss).then(|| request.options.loss_percent());
-                self.start_partition(&state, loss_percent, lease.clone()).await?;
+                self.start_partition(&state, loss_percent, lease()?).await?;
             }
         }
         Ok(())
