@@ -178,6 +178,21 @@ mod tests {
     }
 
     #[test]
+    fn event_with_a_retired_cause_code_is_still_listed() {
+        let mut log = Log::default();
+        let stored = serde_json::json!({
+            "id": 1, "at": Timestamp::UNIX_EPOCH, "kind": "cause_started", "subject": "node1/secrets",
+            "text": "Vault is sealed", "code": "secrets_provider_unavailable", "severity": "warning",
+        });
+        log.apply(history_event().of(1).put(&stored));
+        log.write_head(1);
+        let event = events_after(&log.state, 0).next().unwrap().unwrap();
+        assert_eq!(event.subject, "node1/secrets");
+        assert_eq!(event.code, Some(CauseCode::ComponentUnhealthy));
+        assert_eq!(event.severity, Some(Severity::Warning));
+    }
+
+    #[test]
     fn full_ring_drops_the_oldest_events_and_keeps_the_order() {
         let mut log = Log::default();
         let last = CAPACITY + 5;
