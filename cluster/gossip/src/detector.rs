@@ -63,7 +63,7 @@ pub struct Heartbeat {
     pub incarnation: u64,
     /// Number that increases with every heartbeat of an incarnation.
     pub sequence: u64,
-    /// Counts the datagrams to this recipient. It is 0 over TCP, and from releases 1 to 4.
+    /// Counts the datagrams to this recipient. It is 0 over TCP.
     pub datagram_number: u64,
     /// Whether the sender has begun a planned stop or restart.
     pub is_stopping: bool,
@@ -236,8 +236,8 @@ impl Peer {
         let Some((incarnation, _)) = self.trusted else { return };
         let silence = now.saturating_sub(self.last_contact);
         if incarnation != heartbeat.incarnation {
-            // The releases that do not number their datagrams do not announce a stop either.
-            if self.loss.has_numbers() && !self.is_stopping {
+            // A datagram announces a planned stop, so a peer whose datagrams are blocked cannot be judged.
+            if self.loss.has_datagrams() && !self.is_stopping {
                 self.crashes.push(now);
             }
         } else if self.has_failed_probe && silence >= timing.timeout * DISCONNECTION_TIMEOUTS {

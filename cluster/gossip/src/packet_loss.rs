@@ -22,7 +22,7 @@ pub(crate) struct LossMeter {
 }
 
 impl LossMeter {
-    /// Records a received datagram. Duplicates and unnumbered datagrams have no effect.
+    /// Records a received datagram. Duplicates and heartbeats over TCP, whose number is 0, have no effect.
     pub(crate) fn record(&mut self, number: u64) {
         if number == 0 {
             return;
@@ -42,8 +42,7 @@ impl LossMeter {
         gaps.filter(|gap| *gap <= MAX_GAP)
     }
 
-    /// Returns whether the peer numbers its datagrams, which releases 1 to 4 do not.
-    pub(crate) fn has_numbers(&self) -> bool {
+    pub(crate) fn has_datagrams(&self) -> bool {
         !self.received.is_empty()
     }
 

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::GossipError;
 
-/// An echo request has this value in place of a heartbeat's length. Releases 1 to 4 then close the connection.
+/// An echo request has this value in place of a heartbeat's length.
 pub(crate) const ECHO_REQUEST: u16 = u16::MAX;
 pub(crate) const ECHO_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(2);
 /// Random packet loss can fail a single attempt.

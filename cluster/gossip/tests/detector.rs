@@ -219,6 +219,20 @@ fn only_unplanned_failures_count_and_none_is_blamed_on_the_network() {
 }
 
 #[test]
+fn a_planned_restart_is_no_crash_while_datagrams_are_blocked() {
+    let mut world = World::new(7919, 3);
+    world.cut_datagrams.insert((NodeId(3), NodeId(1)));
+    world.run(SETTLE_TIME);
+    world.input(3, Input::Stopping);
+    world.set(NodeId(3), State::Dead);
+    world.run(SETTLE_TIME);
+    world.start(NodeId(3), 3);
+    world.run(SETTLE_TIME);
+    assert_eq!(world.view(1, 3).verdict, Liveness::Lossy);
+    assert_eq!(world.view(1, 3).recent_crashes, 0);
+}
+
+#[test]
 fn packet_loss_is_reported_for_as_long_as_it_lasts() {
     for seed in 1..10 {
         let mut world = World::new(seed * 7919, 2);

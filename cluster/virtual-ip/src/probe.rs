@@ -109,7 +109,7 @@ async fn connect(socket: SocketAddr) -> Result<TcpStream, ProbeError> {
     Ok(stream)
 }
 
-/// Any response counts, because a holder of release 0.5 does not know the path.
+/// Any response counts, because it shows that the holder's server handles requests.
 async fn request_https(socket: SocketAddr, connector: UserConnector) -> Result<(), ProbeError> {
     let handshake = connector.connect(connect(socket).await?).await;
     let mut stream = handshake.map_err(|error| match UserConnector::is_certificate_error(&error) {

@@ -16,7 +16,7 @@ use super::{NodeArgs, identity};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const NEXT_CA_TIMEOUT: Duration = Duration::from_secs(15);
-/// An agent of version 0.4 acknowledges a document with its second heartbeat.
+/// An upgrade of the managers leaves the agents running, and one of version 0.4 acknowledges with its second heartbeat.
 const AWAITED_HEARTBEATS: u32 = 3;
 const MIN_WAIT: Duration = Duration::from_secs(15);
 const MAX_WAIT: Duration = Duration::from_secs(300);
