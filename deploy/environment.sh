@@ -141,7 +141,7 @@ build_development_programs() {
     build_with "${build_options[@]}"
 }
 
-# Sets $programs to a directory with `conclave`, `conclave-local` and the load generators, all optimized. If
+# Sets $programs to a directory with `conclave` and the load generators, all optimized. If
 # CONCLAVE_PROGRAM names a program, that one is measured, by load generators from the development build.
 need_bench_programs() {
     local build=(cargo build --quiet --manifest-path "$repository/Cargo.toml" --features conclave-chaos-tests/benchmarks)
@@ -149,13 +149,13 @@ need_bench_programs() {
     optimize_build
     say "building"
     if [ -z "${CONCLAVE_PROGRAM-}" ]; then
-        "${build[@]}" --release -p conclave-cli -p conclave-localcluster -p conclave-chaos-tests
+        "${build[@]}" --release -p conclave-cli -p conclave-chaos-tests
         programs="$CARGO_TARGET_DIR/release"
         return
     fi
     "${build[@]}" --workspace "${build_options[@]}" --bins
     programs="$cache/bench-programs"
-    install -D -t "$programs" "$CARGO_TARGET_DIR"/debug/{conclave-local,*-bench} "$CONCLAVE_PROGRAM"{,-agent}
+    install -D -t "$programs" "$CARGO_TARGET_DIR"/debug/*-bench "$CONCLAVE_PROGRAM"{,-agent}
 }
 
 need_nextest() {

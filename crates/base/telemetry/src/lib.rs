@@ -33,24 +33,6 @@ pub enum TelemetryError {
     Setup(Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// The log targets of crates that had another name in releases 1 and 2.
-const RENAMED_TARGETS: [(&str, &str); 3] = [
-    ("conclave_catalog", "conclave_cluster_state"),
-    ("conclave_fleet", "conclave_agent_manager"),
-    ("conclave_intake", "conclave_services"),
-];
-
-/// Translates former crate names, so that filters written for an earlier release keep working.
-fn with_current_targets(filter: &str) -> String {
-    let translate = |directive: &str| {
-        RENAMED_TARGETS
-            .iter()
-            .find_map(|(former, current)| Some(format!("{current}{}", directive.trim().strip_prefix(former)?)))
-            .unwrap_or_else(|| directive.to_owned())
-    };
-    filter.split(',').map(translate).collect::<Vec<_>>().join(",")
-}
-
 /// Sends log lines to standard error. The filter is `CONCLAVE_LOG` if it is set, and otherwise `filter` (such as
 /// `info,openraft=warn`).
 ///
@@ -58,7 +40,7 @@ fn with_current_targets(filter: &str) -> String {
 /// Fails if the filter is invalid or logging is already set up.
 pub fn init(filter: &str, format: Format) -> Result<(), TelemetryError> {
     let directives = std::env::var("CONCLAVE_LOG").unwrap_or_else(|_| filter.to_owned());
-    let filter = EnvFilter::try_new(with_current_targets(&directives)).map_err(|error| TelemetryError::Filter {
+    let filter = EnvFilter::try_new(&directives).map_err(|error| TelemetryError::Filter {
         filter: directives,
         reason: error.to_string(),
     })?;
@@ -72,17 +54,4 @@ pub fn init(filter: &str, format: Format) -> Result<(), TelemetryError> {
         Format::Json => builder.json().try_init(),
     };
     outcome.map_err(TelemetryError::Setup)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn filters_accept_former_crate_names() {
-        assert_eq!(
-            with_current_targets("info,conclave_fleet::ssh=debug,conclave_postgres=warn"),
-            "info,conclave_agent_manager::ssh=debug,conclave_postgres=warn"
-        );
-    }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
 /// Directories with build output or test data.
 const SKIPPED_DIRS: [&str; 6] = [
@@ -17,18 +17,15 @@ const SKIPPED_DIRS: [&str; 6] = [
 /// Extensions of the files that may refer to the documentation; scripts have none. SQL is excluded because migrations
 /// cannot be changed.
 const SOURCE_EXTENSIONS: [&str; 9] = ["rs", "py", "sh", "js", "css", "proto", "toml", "yaml", ""];
-/// Lists the links that released versions print. They must keep working, although no current source may have them.
-const RELEASED_LINKS: &str = "crates/programs/xtask/released-links.txt";
 
 /// Returns a message with the location of each broken link in the repository.
 pub(crate) fn check(root: &Path) -> Result<Vec<String>> {
-    ensure!(root.join(RELEASED_LINKS).exists(), "{RELEASED_LINKS} is missing");
     let mut broken_links = Vec::new();
     for file in list_files(root)? {
         let name = file.strip_prefix(root)?;
         let extension = name.extension().and_then(|text| text.to_str()).unwrap_or_default();
         let is_page = extension == "md" && (name.starts_with("docs") || name.parent() == Some(Path::new("")));
-        let is_source = SOURCE_EXTENSIONS.contains(&extension) || name == Path::new(RELEASED_LINKS);
+        let is_source = SOURCE_EXTENSIONS.contains(&extension);
         if !is_page && !is_source {
             continue;
         }
