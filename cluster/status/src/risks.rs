@@ -136,8 +136,8 @@ mod tests {
     fn a_server_without_its_preloaded_libraries_needs_a_restart() {
         let mut report = crate::example::report(1);
         assert_eq!(restart_due(&report), None);
-        let Some(PostgresDetails::Managed(server)) = report.parts.postgres.as_mut().map(|part| &mut part.details)
-        else {
+        let part = report.parts.postgres.as_mut().unwrap();
+        let Some(PostgresDetails::Managed(server)) = part.details.as_mut() else {
             panic!("the example has no server");
         };
         server.parameters.pending_restart = vec![ParameterStatus::PRELOADED_LIBRARIES.into()];
