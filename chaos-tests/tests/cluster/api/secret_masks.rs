@@ -87,7 +87,6 @@ async fn assert_masked(reader: &Api, list: &str, expected: &[&str]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn later_executions_other_deployments_and_webhooks_show_no_secret() {
     let test = TestCluster::in_process_with(1, allow_receiver(Map::new())).await;
-    sql(&test, "UPDATE upgrades.state SET finalized = 5").await;
     let admin = test.api(1);
     let viewer = member(&test, "default_tenant", "viewer").await;
     let chat = Receiver::start();
@@ -172,7 +171,6 @@ async fn later_executions_other_deployments_and_webhooks_show_no_secret() {
 #[tokio::test(flavor = "multi_thread")]
 async fn deployments_of_earlier_releases_stay_masked_and_get_their_own_mask() {
     let test = TestCluster::standalone().await;
-    sql(&test, "UPDATE upgrades.state SET finalized = 4").await;
     let admin = test.api(1);
     admin.send("POST /tenants/other", json!({})).await;
     let manager = member(&test, "other", "manager").await;
@@ -181,10 +179,14 @@ async fn deployments_of_earlier_releases_stay_masked_and_get_their_own_mask() {
     admin.send("PUT /secrets/password", global(MARKER)).await;
     manager.upload("app", BLUEPRINT, FILES).await;
     create_and_run(&manager, "old", shell(STORE, json!({"get_secret": "password"}))).await;
-    sql(&test, "DELETE FROM used_secrets; DELETE FROM execution_secrets").await;
+    // The constraint keeps the records incomplete, so only the tenant's mask hides the value.
+    let remove_records = "DELETE FROM used_secrets; DELETE FROM execution_secrets;
+        ALTER TABLE used_secrets ADD CONSTRAINT broken CHECK (false);
+        UPDATE deployments SET has_complete_mask = false";
+    sql(&test, remove_records).await;
     assert_eq!(dsn(&viewer, "old").await, "db://********@localhost");
 
-    sql(&test, "UPDATE upgrades.state SET finalized = 5").await;
+    sql(&test, "ALTER TABLE used_secrets DROP CONSTRAINT broken").await;
     assert_eq!(dsn(&viewer, "old").await, "db://********@localhost");
     wait_until(&test, "(SELECT has_complete_mask FROM deployments)").await;
     admin
@@ -257,7 +259,6 @@ outputs:
 #[tokio::test(flavor = "multi_thread")]
 async fn outputs_and_capabilities_mask_runtime_properties_for_their_reader() {
     let test = TestCluster::standalone().await;
-    sql(&test, "UPDATE upgrades.state SET finalized = 5").await;
     let admin = test.api(1);
     let manager = member(&test, "default_tenant", "manager").await;
     let user = member(&test, "default_tenant", "user").await;
@@ -315,7 +316,6 @@ node_templates:
 #[tokio::test(flavor = "multi_thread")]
 async fn a_component_passes_the_secrets_in_attributes_by_reference() {
     let test = TestCluster::standalone().await;
-    sql(&test, "UPDATE upgrades.state SET finalized = 5").await;
     let admin = test.api(1);
     let user = member(&test, "default_tenant", "user").await;
     let viewer = member(&test, "default_tenant", "viewer").await;

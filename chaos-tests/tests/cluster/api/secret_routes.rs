@@ -110,7 +110,6 @@ async fn send_everywhere(test: &TestCluster, execution: &Api, requests: &[Reques
 #[tokio::test(flavor = "multi_thread")]
 async fn no_reader_sees_a_secret_whichever_route_it_has_taken() {
     let test = TestCluster::in_process_with(1, allow_receiver(Map::new())).await;
-    sql(&test, "UPDATE upgrades.state SET finalized = 5").await;
     let admin = test.api(1);
     let mut readers = Vec::new();
     for role in ["viewer", "operations", "user"] {

@@ -5,7 +5,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use conclave_chaos_tests::{Api, TestCluster, wait_for};
-use conclave_store::SchemaRelease;
 use conclave_testkit::{TestServer, free_port};
 use conclave_testkit_store::proofs;
 use serde_json::{Value, json};
@@ -105,13 +104,6 @@ async fn map_group(admin: &Api, name: &str, directory_name: &str) {
     admin.send("PUT /tenants/user-groups", membership).await;
 }
 
-async fn finalize_upgrade(test: &TestCluster) {
-    test.store()
-        .schema_finalize(&SchemaRelease::current(), 5)
-        .await
-        .unwrap();
-}
-
 fn login(test: &TestCluster, name: &str, id: u8) -> Api {
     Api(test.client(1).as_user(name, &format!("password-{id}")))
 }
@@ -126,7 +118,7 @@ async fn create_token(test: &TestCluster, user: &Api) -> Api {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_account_is_linked_after_the_upgrade_and_then_follows_its_entry() {
+async fn an_account_of_release_4_is_linked_and_then_follows_its_entry() {
     let test = &TestCluster::standalone().await;
     let admin = test.api(1);
     let mut directory = Directory::new();
@@ -136,11 +128,12 @@ async fn an_account_is_linked_after_the_upgrade_and_then_follows_its_entry() {
     map_group(&admin, "staff", "staff").await;
     admin.send("POST /ldap", directory.settings()).await;
     let old_token = create_token(test, &login(test, "Ada", 1)).await;
+    let remove_link = "DELETE FROM external_identities; UPDATE tokens SET expires_at = NULL";
+    test.database(1).run(remove_link).await.unwrap();
     admin
         .assert_rejected("GET /ldap/links/ada", Value::Null, &["404"])
         .await;
 
-    finalize_upgrade(test).await;
     assert_eq!(login(test, "countess", 1).get("/user").await["username"], "ada");
     assert_eq!(
         admin.get("/ldap/links/ada").await["subject"],
@@ -182,7 +175,6 @@ async fn an_account_is_linked_after_the_upgrade_and_then_follows_its_entry() {
 async fn leavers_are_suspended_unless_everyone_has_vanished() {
     let test = &TestCluster::in_process(1).await;
     let admin = test.api(1);
-    finalize_upgrade(test).await;
     let mut directory = Directory::new();
     let people = [("ada", 1), ("bob", 2), ("eve", 3)];
     for (name, id) in people {

@@ -1,7 +1,7 @@
 //! Loads the masks of deployments. One statement serves any number of them while their matchers are cached.
 //!
 //! Earlier releases and Cloudify did not record every value. Such a deployment is masked with all protected values of
-//! its tenant, until a search of its properties has completed its records. That waits for the upgrade's finalization.
+//! its tenant, until a search of its properties has completed its records.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -76,7 +76,6 @@ impl<'a> MaskLoader<'a> {
         Box::pin(async move {
             if let Some(stored) = &summary
                 && !stored.is_complete
-                && stored.can_complete
                 && self.completions_left > 0
             {
                 self.try_to_complete(subject, &stored.tenant).await;

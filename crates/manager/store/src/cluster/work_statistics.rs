@@ -4,17 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use conclave_model::{HealthStatus, PolicyState};
-use conclave_types::{ExecutionStatus, Feature};
+use conclave_types::ExecutionStatus;
 use serde::Deserialize;
 
 use crate::connection::decode;
 use crate::executions::execution_states::ENDED;
-use crate::schema::Finalized;
 use crate::users::authority::Bookkeeping;
 use crate::{HostCache, Store, StoreError};
 
-const HAS_COUNTS: Finalized = Finalized(Feature::HealthCounts);
-
+/// Version 0.4 stored records of health but no summaries, so a record counts until its deployment has a summary.
 static STATISTICS_SQL: LazyLock<String> = LazyLock::new(|| {
     format!(
         "
@@ -23,11 +21,15 @@ static STATISTICS_SQL: LazyLock<String> = LazyLock::new(|| {
             status IN ('queued', 'pending') OR status = 'scheduled' AND scheduled_for <= now() AS is_queued
         FROM executions WHERE status NOT IN {ENDED}),
     pending AS (SELECT created_at FROM health.webhook_deliveries WHERE state = 'pending'),
-    statuses AS (
-        SELECT status, count(*) FROM health.deployments WHERE NOT {HAS_COUNTS} GROUP BY 1
+    stale AS (SELECT DISTINCT deployment_row_id AS row_id FROM health.stale_marks WHERE NOT is_summarized),
+    counts AS (
+        SELECT ($1::text[])[urgency + 1] AS status, count FROM health.summary_counts WHERE facet = health.facet('')
         UNION ALL
-        SELECT ($1::text[])[urgency + 1], sum(count) FROM health.summary_counts
-        WHERE facet = health.facet('') AND {HAS_COUNTS} GROUP BY 1)
+        SELECT r.status, 1 FROM stale, LATERAL (
+            SELECT h.status FROM deployments d JOIN health.deployments h USING (tenant_name, id)
+            WHERE d.row_id = stale.row_id
+                AND NOT EXISTS (SELECT FROM health.summaries WHERE deployment_row_id = stale.row_id) LIMIT 1) r),
+    statuses AS (SELECT status, sum(count) AS count FROM counts GROUP BY 1)
     SELECT jsonb_build_object(
         'results', ARRAY(SELECT to_jsonb(r) FROM (
             SELECT workflow, status, duration, sum(count) AS count, sum(seconds) AS seconds

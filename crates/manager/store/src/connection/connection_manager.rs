@@ -29,7 +29,7 @@ const PLANNER_SETTINGS: &str = "SET plan_cache_mode = force_generic_plan; SET se
 /// A statement that waits longer for a lock fails, so that one forgotten lock cannot occupy the pool. A transaction
 /// that its manager has abandoned is rolled back.
 const TIMEOUT_SETTINGS: &str = "SET lock_timeout = '30s'; SET idle_in_transaction_session_timeout = '10min'";
-/// Makes the session's changes of executions queue their hooks. Version 0.4 runs its hooks without the queue.
+/// Makes the session's changes of executions queue their hooks.
 const HOOK_SETTINGS: &str = "SET conclave.queues_hooks = on";
 const IDENTITY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of cached statements per connection. Each uses server memory, and list requests can generate any

@@ -27,7 +27,6 @@ use crate::executions::execution_ownership::{ClaimedExecution, fence};
 use crate::executions::execution_states::ENDED;
 use crate::executions::schedules::{ScheduleSpec, insert_schedule};
 use crate::executions::stopping::WAITS_FOR_SPACE;
-use crate::secrets::used_secrets::IS_RECORDING_COMPLETE;
 use crate::users::access::{check_visibility_not_wider, id_conflict, id_conflict_sql, row_visible_condition};
 use crate::{Resource, Store, StoreError, Visibility, WritableResource, WritableTenant};
 
@@ -350,13 +349,11 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
     // The children of a deployment that was deleted by force still name its ID.
     let labels = serde_json::json!(new.labels);
     reject_parent_cycle_of_new(transaction, new.tenant.name(), &labels, &new.id).await?;
-    let insert = format!(
-        "INSERT INTO deployments (tenant_name, id, display_name, blueprint_row_id, visibility, created_by,
+    let insert = "INSERT INTO deployments (tenant_name, id, display_name, blueprint_row_id, visibility, created_by,
             description, inputs, outputs, capabilities, workflows, groups, scaling_groups, labels,
             runtime_only_evaluation, create_execution_id, resource_tags, has_complete_mask)
-        VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, {IS_RECORDING_COMPLETE})
-        RETURNING row_id"
-    );
+        VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, true)
+        RETURNING row_id";
     let describe_conflict = |error: tokio_postgres::Error| match StoreError::from_write(error) {
         StoreError::Conflict(_) => StoreError::Conflict(format!(
             "deployment with id={} already exists on tenant `{}`",
@@ -367,7 +364,7 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
     };
     let row = transaction
         .query_one(
-            &insert,
+            insert,
             &[
                 new.tenant.name(),
                 &new.id,

@@ -11,10 +11,8 @@ pub mod tables;
 mod view_fields;
 pub(crate) mod views;
 
-use std::fmt;
 use std::time::Duration;
 
-use conclave_types::Feature;
 use refinery::{Migration, Runner, Target};
 use tokio::time::Instant;
 use tokio_postgres::Client;
@@ -42,15 +40,6 @@ const TABLE_LOCK_TIMEOUT: &str = "lock_timeout = '200ms'";
 const TABLE_LOCK_PAUSE: Duration = Duration::from_secs(3);
 const TABLE_IN_USE: &str = "a migration is waiting for a table that a long transaction uses";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The SQL condition that the upgrade which introduced a feature has been finalized.
-pub(crate) struct Finalized(pub(crate) Feature);
-
-impl fmt::Display for Finalized {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "(SELECT finalized >= {} FROM upgrades.state)", self.0.since())
-    }
-}
 
 /// The migrations of a release.
 #[derive(Clone)]

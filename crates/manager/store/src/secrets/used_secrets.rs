@@ -1,21 +1,17 @@
 //! The encrypted secret values that have reached each deployment. The deployment's mask is built from them.
 
 use conclave_model::{DeploymentId, SecretKey, TenantName, Username};
-use conclave_types::{ExecutionId, Feature, GraphId};
+use conclave_types::{ExecutionId, GraphId};
 use serde_json::{Value, json};
 
-use crate::schema::Finalized;
 use crate::users::authority::Bookkeeping;
 use crate::{EncryptedValueKind, EncryptedValueLocation, Store, StoreError};
 
-/// The names under which protected and other values are encrypted. Version 0.4 knows only the first. It skips the other
-/// rows as unreadable, instead of hiding their values from users who may read them.
+/// The names under which protected and other values are encrypted.
 const PROTECTED_LOCATION: &str = "used by a deployment";
 const ORDINARY_LOCATION: &str = "ordinary secret of a deployment";
 /// Beyond this total, a value that is neither hidden nor private is masked only in the execution that has read it.
 const MAX_ORDINARY_BYTES: usize = 1 << 20;
-/// SQL condition: no earlier release, which records fewer values, can run again.
-pub(crate) const IS_RECORDING_COMPLETE: Finalized = Finalized(Feature::UsedSecretRecords);
 
 /// An object that identifies a deployment, and thereby a mask.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -60,8 +56,6 @@ pub struct MaskSummary {
     pub deployment: Option<DeploymentId>,
     /// False if an earlier release or Cloudify has stored the deployment, without recording all values.
     pub is_complete: bool,
-    /// Whether [`Store::used_secrets_complete`] may be called.
-    pub can_complete: bool,
     pub fingerprint: MaskFingerprint,
 }
 
@@ -208,8 +202,7 @@ impl Store {
     ) -> Result<Vec<Option<MaskSummary>>, StoreError> {
         let values = subject_values();
         let sql = format!(
-            "SELECT t.tenant, t.deployment, t.has_complete_mask IS NOT FALSE AS is_complete,
-                {IS_RECORDING_COMPLETE} AS can_complete, f.hash, f.bytes
+            "SELECT t.tenant, t.deployment, t.has_complete_mask IS NOT FALSE AS is_complete, f.hash, f.bytes
             FROM {SUBJECTS}, LATERAL (SELECT {FINGERPRINT} FROM ({values}) v WHERE {FILTER}) f ORDER BY t.position"
         );
         let subjects: Value = subjects.iter().map(MaskSubject::to_json).collect();
@@ -219,7 +212,6 @@ impl Store {
                 tenant: row.get::<_, Option<TenantName>>("tenant")?,
                 deployment: row.get("deployment"),
                 is_complete: row.get("is_complete"),
-                can_complete: row.get("can_complete"),
                 fingerprint: fingerprint(row),
             })
         };

@@ -1,21 +1,17 @@
 //! Links LDAP entries to accounts, and suspends the accounts of people who have left.
 //!
-//! The links are [external identities](crate::external_identities). None is stored until the upgrade from version 0.4
-//! is finalized, because that version would apply their token limit without ever extending it.
+//! The links are [external identities](crate::external_identities).
 
 use std::net::Ipv4Addr;
 
 use conclave_model::{AuditSubject, Username};
-use conclave_types::Feature;
 use jiff::Timestamp;
 
 use crate::connection::Transaction;
-use crate::schema::Finalized;
 use crate::users::authority::Bookkeeping;
 use crate::users::external_identities::{self as identities, LDAP_ISSUER};
 use crate::{AccountSource, AuditRecord, LoginRefusal, Store, StoreError, WritableCluster};
 
-const MAY_LINK: Finalized = Finalized(Feature::LdapLinks);
 /// The number of characters of an entry's ID that distinguish a newcomer's account from a leaver's.
 const SUFFIX_LENGTH: usize = 8;
 
@@ -97,17 +93,15 @@ impl Store {
     }
 
     /// Returns the accounts that the periodic check looks up. It omits linked accounts that an administrator has
-    /// deactivated, and all accounts until the upgrade is finalized.
+    /// deactivated.
     pub async fn ldap_accounts(&self) -> Result<Vec<LdapAccount>, StoreError> {
-        let sql = format!(
-            "SELECT u.id, u.username, u.active AS is_active, i.is_suspended IS TRUE AS is_suspended, i.subject,
+        let sql = "SELECT u.id, u.username, u.active AS is_active, i.is_suspended IS TRUE AS is_suspended, i.subject,
                 i.seen_in, i.last_login_at,
                 ARRAY(SELECT g.id FROM user_group_members m JOIN user_groups g ON g.id = m.group_id
                     WHERE m.user_id = u.id AND g.ldap_dn <> '' ORDER BY g.id) AS groups
             FROM users u LEFT JOIN external_identities i ON i.user_id = u.id
-            WHERE u.password_hash = 'ldap' AND (u.active OR i.is_suspended IS NOT FALSE) AND {MAY_LINK} ORDER BY u.id"
-        );
-        let rows = self.client().await?.read(&sql, &[]).await?;
+            WHERE u.password_hash = 'ldap' AND (u.active OR i.is_suspended IS NOT FALSE) ORDER BY u.id";
+        let rows = self.client().await?.read(sql, &[]).await?;
         let accounts = rows.iter().map(|row| {
             from_row! { row => LdapAccount,
                 id, username, is_active, is_suspended, subject, seen_in, groups, last_login_at
@@ -267,16 +261,14 @@ async fn create_account(
 /// Links an account to its entry, replaces its mapped memberships, and ends its suspension if it has any.
 async fn update_account(transaction: &Transaction<'_>, user: i32, person: &LdapPerson) -> Result<(), StoreError> {
     if let Some(subject) = &person.subject {
-        let link = format!(
-            "WITH linked AS (
+        let link = "WITH linked AS (
                 INSERT INTO external_identities AS i (user_id, issuer, subject, seen_in, valid_until)
-                SELECT $1, $2, $3, $4, now() + make_interval(hours => $5) WHERE {MAY_LINK}
+                VALUES ($1, $2, $3, $4, now() + make_interval(hours => $5))
                 ON CONFLICT (user_id) DO UPDATE SET seen_in = $4 RETURNING i.subject)
-            SELECT FROM linked WHERE subject <> $3"
-        );
+            SELECT FROM linked WHERE subject <> $3";
         let other_link = transaction
             .write_opt(
-                &link,
+                link,
                 &[&user, &LDAP_ISSUER, subject, &person.seen_in, &person.token_hours],
             )
             .await?;

@@ -1,5 +1,6 @@
 //! Tests which changes make the health of a deployment stale.
 
+use conclave_model::HealthStatus;
 use conclave_store::{Assessor, HealthAssessment};
 
 use super::clock::connect;
@@ -92,4 +93,27 @@ async fn the_rounds_of_the_previous_release_bound_the_marks() {
         client.batch_execute(statement).await.unwrap();
     }
     assert_eq!(client.query("TABLE health.stale_marks", &[]).await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn a_record_of_release_4_counts_until_its_deployment_has_a_summary() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    let client = connect(&server).await;
+    create_deployment(&store).await;
+    let counts = async || {
+        let statistics = store.work_statistics(&mut Default::default()).await.unwrap();
+        json!(statistics.deployments)
+    };
+    let add_record = "INSERT INTO health.deployments SELECT tenant_name, id, 'failed', 'failed' FROM deployments";
+    client.batch_execute(add_record).await.unwrap();
+    assert_eq!(counts().await, json!({"failed": 1}));
+
+    let add_summary = "INSERT INTO health.summaries
+            SELECT row_id, tenant_name, id, visibility, created_by, '', 1, false, false, '{}', '', 0, now(), '', ''
+            FROM deployments;
+        INSERT INTO health.summary_counts
+            SELECT health.facet(''), tenant_name, visibility, owner_id, urgency, 1 FROM health.summaries";
+    client.batch_execute(add_summary).await.unwrap();
+    assert_eq!(counts().await, json!({HealthStatus::ALL[1].as_str(): 1}));
 }
