@@ -65,7 +65,7 @@ impl AgentManager {
         let known: Vec<&str> = networks.keys().map(String::as_str).collect();
         Err(AgentManagerError::NonRecoverable(format!(
             "agent_config.network: no manager has the network {unknown:?}; the networks are {}. Add it to \
-             agents.networks in the managers' configuration, and finalize any upgrade",
+             agents.networks in the managers' configuration",
             known.join(", ")
         )))
     }

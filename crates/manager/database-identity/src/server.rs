@@ -8,11 +8,10 @@ use std::collections::BTreeSet;
 
 use conclave_cluster_state::settings::{DATABASE_SERVER, NODE_DATABASE_SERVER, SettingError};
 use conclave_cluster_state::{ClusterState, Command, NodeId};
-use conclave_types::Feature;
 
 /// Returns whether the nodes compare their servers. Raft already names the primary of a managed database.
 fn is_compared(state: &ClusterState) -> bool {
-    state.supports(Feature::DatabaseServer) && state.database().system_id.is_none()
+    state.database().system_id.is_none()
 }
 
 pub(crate) fn recorded(state: &ClusterState) -> Result<Option<String>, SettingError> {

@@ -5,9 +5,11 @@ use conclave_cluster_state::database_identity::DatabaseToken;
 use conclave_cluster_state::settings::{DATABASE_LINEAGE, DATABASE_TOKEN, SettingError};
 use conclave_status::{CauseCode, Problem};
 use conclave_store::DatabaseIdentity;
-use conclave_types::Feature;
 
 use crate::file_plan::has_uploads;
+
+/// The releases before this cluster version did not mark their databases.
+const FIRST_VERSION_WITH_IDENTITY: u32 = 5;
 
 /// The result of comparing a database with the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,7 +91,7 @@ impl ExpectedDatabase {
             cluster_id: state.facts().map(|facts| facts.cluster_id.clone()).unwrap_or_default(),
             token,
             server: super::server::recorded(state)?,
-            is_upgrading: !state.supports(Feature::DatabaseIdentity),
+            is_upgrading: state.cluster_version() < FIRST_VERSION_WITH_IDENTITY,
             has_uploads: token.is_none() && has_uploads(state.files()),
         })
     }

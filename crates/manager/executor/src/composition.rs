@@ -13,18 +13,13 @@ use crate::supervisor::POLL_INTERVAL;
 
 /// The type of the cause with which an operation asks to wait. The cause's message is the execution's ID.
 const AWAITED_EXECUTION: &str = "AwaitedExecution";
-/// The worker of version 0.4 sends no cause, but this message followed by the ID.
-const VERSION_0_4_REQUEST: &str = "Waiting for execution ";
 /// The operation itself polls an execution of another tenant or manager, at this interval in seconds.
 const EXTERNAL_POLL_SECONDS: f64 = 3.0;
 
 /// Returns the execution that a retry waits for, and removes the cause that names it.
 fn take_awaited_execution(error: &mut OperationError) -> Option<ExecutionId> {
-    if let Some(cause) = error.causes.pop_if(|cause| cause.type_name == AWAITED_EXECUTION) {
-        return cause.message.parse().ok();
-    }
-    let (_, rest) = error.message.split_once(VERSION_0_4_REQUEST)?;
-    rest.get(..36)?.parse().ok()
+    let cause = error.causes.pop_if(|cause| cause.type_name == AWAITED_EXECUTION)?;
+    cause.message.parse().ok()
 }
 
 impl Attempt {
@@ -106,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn awaited_execution_comes_from_the_cause_or_from_the_message_of_version_0_4() {
+    fn awaited_execution_comes_from_the_cause() {
         let id = ExecutionId(uuid::Uuid::new_v4());
         let mut error = OperationError::new(ErrorKind::Retry, "OperationRetry", "any text");
         error.causes.push(ErrorCause {
@@ -116,7 +111,5 @@ mod tests {
         });
         assert_eq!(take_awaited_execution(&mut error), Some(id));
         assert_eq!(take_awaited_execution(&mut error), None);
-        error.message = format!("Waiting for execution {id} [retry_after=5]");
-        assert_eq!(take_awaited_execution(&mut error), Some(id));
     }
 }

@@ -133,7 +133,7 @@ impl Attempt {
     }
 
     /// Installs, starts or removes a host's agent. These steps are safe to repeat, and run in the manager.
-    pub(crate) async fn run_agent_step(&self, step: AgentLifecycleStep, stop: &Shutdown) -> Outcome {
+    async fn run_agent_step(&self, step: AgentLifecycleStep, stop: &Shutdown) -> Outcome {
         let inner = &self.executor.inner;
         let Some(permit) = stop
             .run_until(inner.admission.acquire(&self.claim.tenant, self.claim.id))

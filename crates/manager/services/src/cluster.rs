@@ -8,7 +8,7 @@ use conclave_model::{
     Version,
 };
 use conclave_status::ClusterStatus;
-use conclave_types::{Credential, Feature};
+use conclave_types::Credential;
 use futures::future::BoxFuture;
 
 use crate::cloudify_status::cloudify_status;
@@ -94,8 +94,6 @@ pub trait ClusterView: Send + Sync {
     async fn remove(&self, name: &str) -> Result<(), ClusterError>;
     /// Drains a node and moves its roles to another one, or lets it take work again.
     async fn set_drained(&self, name: &str, is_drained: bool) -> Result<(), ClusterError>;
-    /// Returns whether the upgrade that introduced a feature has been finalized.
-    fn supports(&self, feature: Feature) -> bool;
     /// Returns the state of the latest rolling restart.
     fn rolling_restart(&self) -> Option<RollingRestart>;
     /// Starts a rolling restart, which continues while this node restarts.

@@ -113,8 +113,7 @@ impl Session {
                 )));
             }
         }
-        // An execution without this parameter reinstalls, as those of version 0.4 do. An upgraded cluster leaves it
-        // out, because a component passes it on in a request that a node of that version may receive.
+        // An execution without this parameter reinstalls, as those of version 0.4 do.
         if !self.store.reinstalls_on_update_failure().await? {
             parameters.reinstall_on_failure.get_or_insert(false);
         }

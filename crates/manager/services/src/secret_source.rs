@@ -3,7 +3,6 @@
 use conclave_model::{JsonObject, SecretKey, SecretSettings, TenantName, non_empty};
 use conclave_secrets::{ProviderOptions, SecretError, ValueType};
 use conclave_store::{EncryptedValueKind, ProviderRow, SecretRow, SecretSource, StoreError};
-use conclave_types::Feature;
 use serde_json::Value;
 
 use crate::secret_schema::validate_and_serialize;
@@ -94,15 +93,6 @@ impl Session {
         }
     }
 
-    /// Returns the value type of a new secret.
-    pub(crate) fn default_value_type(&self) -> ValueType {
-        if !self.cluster.supports(Feature::JsonSecretValues) {
-            ValueType::String
-        } else {
-            ValueType::Json
-        }
-    }
-
     /// Parses the options of a request. An existing secret keeps those that the request does not name.
     async fn merge_options(
         &self,
@@ -111,7 +101,7 @@ impl Session {
         existing: Option<&SecretRow>,
     ) -> Result<ProviderOptions> {
         let mut merged = JsonObject::new();
-        let mut value_type = existing.map_or_else(|| self.default_value_type(), |_| ValueType::String);
+        let mut value_type = existing.map_or(ValueType::Json, |_| ValueType::String);
         if let Some(secret) = existing
             && let Some(previous) = secret.external_provider()
         {

@@ -368,7 +368,7 @@ impl Import<'_> {
             let value_type = if secret.schema.is_some() {
                 ValueType::String
             } else {
-                self.session.default_value_type()
+                ValueType::Json
             };
             let given = &secret.provider_options;
             let options = ProviderOptions::parse(&provider.kind, given, value_type).map_err(Error::bad_request)?;

@@ -3,7 +3,6 @@
 use conclave_auth::OidcError;
 use conclave_model::{CreateOidcLink, OidcLink, OidcSettings, Username};
 use conclave_store::{AccountSource, UserRow};
-use conclave_types::Feature;
 
 use crate::users::reject_bootstrap_admin;
 use crate::{Error, Result, Session};
@@ -25,11 +24,6 @@ impl Session {
     }
 
     pub async fn oidc_enable(&self, request: OidcSettings) -> Result<OidcSettings> {
-        if !self.cluster.supports(Feature::SingleSignOn) {
-            return Err(Error::illegal_action(
-                "single sign-on needs all nodes to be upgraded; see `conclave status`",
-            ));
-        }
         self.oidc.enable(&self.writable_cluster()?, request).await?;
         self.oidc_get().await
     }

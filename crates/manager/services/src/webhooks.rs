@@ -9,7 +9,7 @@ use conclave_model::{
 use conclave_net::{HttpsClient, TrustedCas, WebhookFailure, WebhookMessage, WebhookReceiver};
 use conclave_runtime::clock;
 use conclave_store::{EncryptedValueKind, NewWebhook, StoreError, StoredWebhook};
-use conclave_types::{Credential, Feature, SecretUrl, WebhookFormat};
+use conclave_types::{Credential, SecretUrl, WebhookFormat};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -59,12 +59,6 @@ impl Session {
         let labels = request.labels.iter().map(|filter| normalize_label_filter(filter));
         let labels = labels.collect::<Result<Vec<_>>>()?;
         let ca_cert = request.ca_cert.filter(|pem| !pem.is_empty());
-        let needs_upgrade = request.format == WebhookFormat::Teams || ca_cert.is_some();
-        if needs_upgrade && !self.cluster.supports(Feature::TeamsAndCaWebhooks) {
-            return Err(Error::illegal_action(
-                "the format `teams` and `ca_cert` need the upgrade to be finalized; see `conclave status`",
-            ));
-        }
         if let Some(pem) = &ca_cert {
             self.client_trusting(pem).await?;
         }

@@ -7,7 +7,6 @@ use conclave_config::NodeConfig;
 use conclave_consensus::Consensus;
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
-use conclave_types::Feature;
 
 struct NetworkReport {
     consensus: Consensus,
@@ -19,7 +18,7 @@ impl Work for NetworkReport {
         let state = self.consensus.state().borrow().clone();
         let setting = NODE_NETWORKS.of(self.consensus.me());
         let stored = state.setting(&setting)?.unwrap_or_default();
-        if stored != self.networks && state.supports(Feature::AgentNetworks) {
+        if stored != self.networks {
             self.consensus.propose(setting.put(&self.networks)).await?;
         }
         Ok(Round::Done)

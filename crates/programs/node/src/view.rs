@@ -16,7 +16,6 @@ use conclave_services::{BrokerView, ClusterError, ClusterView, Invitation, NodeV
 use conclave_status::rolling_restart::{self, RestartOptions};
 use conclave_status::{ClusterStatus, Health, NodeStatus, Service};
 use conclave_status_api::{ClusterEventFeed, StatusCollector, start_restart, stored_restart};
-use conclave_types::Feature;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -115,10 +114,6 @@ fn restart_view(restart: rolling_restart::RollingRestart) -> RollingRestart {
 
 #[async_trait::async_trait]
 impl ClusterView for RaftView {
-    fn supports(&self, feature: Feature) -> bool {
-        self.consensus.state().borrow().supports(feature)
-    }
-
     fn external_database_host(&self) -> Option<String> {
         self.external_database_host.clone()
     }

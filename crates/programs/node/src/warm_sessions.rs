@@ -10,7 +10,6 @@ use conclave_postgres::warm_session_options;
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_store::Store;
-use conclave_types::Feature;
 use tokio::sync::watch;
 
 /// A round sends nothing unless a session is missing.
@@ -91,8 +90,7 @@ impl Work for SessionWarmer {
         // The work must not compete with a failover, or with the requests that have waited for it.
         let previous_epoch = std::mem::replace(&mut self.epoch, database.last_epoch);
         let is_stable = previous_epoch == self.epoch && database.change.is_none();
-        let is_due = is_stable && state.supports(Feature::WarmSessions);
-        let Some(config) = database.replication_config.as_ref().filter(|_| is_due) else {
+        let Some(config) = database.replication_config.as_ref().filter(|_| is_stable) else {
             return Ok(Round::Done);
         };
         let mut standbys = Vec::new();

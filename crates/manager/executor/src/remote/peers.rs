@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use conclave_agent_manager::AgentLifecycleStep;
 use conclave_operations::Outcome;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Shutdown, ShutdownTrigger, Tasks};
@@ -127,8 +126,6 @@ impl Executor {
 
     /// Returns `None` if the operation is left to the management worker.
     async fn run_offer(&self, task: &RemoteTask, stop: &Shutdown) -> Result<Option<Outcome>, StoreError> {
-        let store = self.store();
-        let hash = &task.offer.token_hash;
         let Some(attempt) = stop
             .run_until(retry_on_unavailable(|| self.attempt_of(task, "")))
             .await
@@ -136,16 +133,8 @@ impl Executor {
         else {
             return Ok(Some(Outcome::Cancelled));
         };
-        let Some(step) = AgentLifecycleStep::from_function(&attempt.task.function) else {
-            let started = attempt
-                .start_in_worker(attempt.is_resumed, Requester::Peer(hash.clone()), stop)
-                .await;
-            return Ok(started.is_none().then_some(Outcome::Cancelled));
-        };
-        // Only managers of earlier releases offer agent steps.
-        if !retry_on_unavailable(|| store.remote_task_take(hash, hash, &self.inner.options.manager_name)).await? {
-            return Ok(Some(Outcome::Cancelled));
-        }
-        Ok(Some(attempt.run_agent_step(step, stop).await))
+        let requester = Requester::Peer(task.offer.token_hash.clone());
+        let started = attempt.start_in_worker(attempt.is_resumed, requester, stop).await;
+        Ok(started.is_none().then_some(Outcome::Cancelled))
     }
 }

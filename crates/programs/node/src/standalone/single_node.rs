@@ -6,7 +6,6 @@ use conclave_net::NodeIdentity;
 use conclave_services::{BrokerView, ClusterError, ClusterView, Invitation, NodeView};
 use conclave_status::ClusterStatus;
 use conclave_store::Store;
-use conclave_types::Feature;
 
 pub(super) struct SingleNode {
     identity: NodeIdentity,
@@ -34,10 +33,6 @@ fn no_cluster() -> ClusterError {
 
 #[async_trait::async_trait]
 impl ClusterView for SingleNode {
-    fn supports(&self, _: Feature) -> bool {
-        true
-    }
-
     async fn nodes(&self) -> Vec<NodeView> {
         vec![NodeView {
             id: self.identity.node_id,
