@@ -39,10 +39,7 @@ pub(crate) fn effective_retention(node: &NodeRetention, cluster: &ClusterValues)
 }
 
 /// Returns the reason why nothing may be deleted. `others` has each other member's values, if they are known.
-pub(crate) fn disagreement<V: PartialEq>(
-    own: &BTreeMap<String, V>,
-    others: &[(String, Option<BTreeMap<String, V>>)],
-) -> Option<String> {
+pub(crate) fn disagreement(own: &RetentionValues, others: &[(String, Option<RetentionValues>)]) -> Option<String> {
     for (name, values) in others {
         let Some(values) = values else {
             return Some(format!("the retention settings of {name} are not known yet"));

@@ -9,9 +9,6 @@ use conclave_config::{ConfigFile, NodeConfig, SettingsCopy};
 use conclave_consensus::Consensus;
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
-use conclave_status::NodeReport;
-use conclave_status_api::StatusCollector;
-use conclave_types::Feature;
 use serde_json::Value;
 
 use crate::agreement::{disagreement, effective_retention, node_retention};
@@ -19,8 +16,6 @@ use crate::{ClusterSettings, LiveSettings};
 
 /// Interval for restoring a copy that was deleted or damaged.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Interval for comparing the members' reports during an upgrade from 0.4, which does not record its settings.
-const UPGRADE_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum delay between two looks at the state, which changes a thousand times a second under load.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -29,14 +24,7 @@ pub type StartCheck = fn(&NodeConfig) -> Result<()>;
 
 impl LiveSettings {
     /// Starts the job. `file` is the configuration file with which the node has started.
-    pub fn start_sync(
-        &self,
-        file: ConfigFile,
-        check: StartCheck,
-        consensus: &Consensus,
-        status: StatusCollector,
-        tasks: &Tasks,
-    ) {
+    pub fn start_sync(&self, file: ConfigFile, check: StartCheck, consensus: &Consensus, tasks: &Tasks) {
         let has_quorum = Condition::watch(consensus.leadership(), |leadership| leadership.has_quorum);
         let is_bootstrapped = Condition::watch(consensus.state(), |state| state.facts().is_some());
         let job = Job::new("cluster settings")
@@ -50,7 +38,6 @@ impl LiveSettings {
             file,
             check,
             consensus: consensus.clone(),
-            status,
             inputs: Inputs::default(),
         };
         tasks.spawn_job(job, sync);
@@ -60,7 +47,6 @@ impl LiveSettings {
 /// The parts of the state whose change makes a round due.
 #[derive(Default, PartialEq)]
 struct Inputs {
-    has_cluster_settings: bool,
     revision: u64,
     members: Vec<(NodeId, Option<Value>)>,
 }
@@ -69,7 +55,6 @@ impl Inputs {
     fn read(state: &ClusterState) -> Self {
         let member = |id: &NodeId| (*id, state.settings().get(NODE_RETENTION.of(id).key()).cloned());
         Self {
-            has_cluster_settings: state.supports(Feature::ClusterSettings),
             revision: state.configuration_revision(),
             members: state.nodes().keys().map(member).collect(),
         }
@@ -81,7 +66,6 @@ struct SettingsSync {
     file: ConfigFile,
     check: StartCheck,
     consensus: Consensus,
-    status: StatusCollector,
     inputs: Inputs,
 }
 
@@ -105,10 +89,6 @@ impl Work for SettingsSync {
             job::changed(&mut state).await;
         }
     }
-
-    fn next_delay(&self) -> Option<Duration> {
-        (!self.inputs.has_cluster_settings).then_some(UPGRADE_INTERVAL)
-    }
 }
 
 impl SettingsSync {
@@ -116,9 +96,6 @@ impl SettingsSync {
     async fn apply_and_compare(&self) -> Result<Option<String>> {
         // The state of a node that has just started can be older than its copy of the settings.
         let state = self.consensus.linearizable().await?;
-        if !state.supports(Feature::ClusterSettings) {
-            return Ok(self.compare_reports().await);
-        }
         let settings = ClusterSettings::read(&state, &self.live.cluster_key)?;
         self.apply(settings.clone()).await?;
 
@@ -151,16 +128,6 @@ impl SettingsSync {
         })?;
         self.live.publish(config, revision);
         Ok(())
-    }
-
-    async fn compare_reports(&self) -> Option<String> {
-        let status = self.status.status().await;
-        let mut others = Vec::new();
-        for node in status.nodes.iter().filter(|node| node.id != self.consensus.me()) {
-            let details = node.report.as_ref().and_then(NodeReport::configuration);
-            others.push((node.name.clone(), details.map(|details| details.digests.clone())));
-        }
-        disagreement(&self.live.details().digests, &others)
     }
 }
 
