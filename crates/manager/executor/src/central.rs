@@ -376,9 +376,6 @@ impl Executor {
         let Some(row) = retry_on_unavailable(|| self.store().remote_task_find(&token_hash)).await? else {
             return Ok(());
         };
-        if task.info().directories.is_none() {
-            retry_on_unavailable(|| self.store().directory_adopt(&token_hash)).await?;
-        }
         let attempt = retry_on_unavailable(|| self.attempt_of(&row, token.expose())).await?;
         retry_on_unavailable(|| attempt.data()).await?;
         tracing::info!(

@@ -7,7 +7,6 @@ use std::io::{Seek, Write};
 use std::path::Path;
 
 use conclave_store::TableSchema;
-use conclave_types::Feature;
 use serde::{Deserialize, Serialize};
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
@@ -16,8 +15,6 @@ use crate::SnapshotError;
 
 /// The format version that is written. Increase it when existing releases could not read the new archives.
 const FORMAT_VERSION: u32 = 2;
-/// The format that also has the directories of deployments as plain files, which version 0.4 needs.
-const PLAIN_FILES_FORMAT: u32 = 1;
 pub(crate) const ENTRIES_FILE: &str = "entries.json";
 pub(crate) const METADATA_FILE: &str = "metadata.json";
 pub(crate) const DATABASE_DIR: &str = "record";
@@ -43,11 +40,6 @@ pub(crate) struct Table {
     pub(crate) columns: Vec<String>,
 }
 
-/// Returns whether version 0.4 may have to restore a snapshot of this dump.
-pub(crate) fn needs_plain_files(database: &conclave_store::DumpReader) -> bool {
-    !Feature::SnapshotTrees.is_enabled_in(database.cluster_version())
-}
-
 impl Metadata {
     pub(crate) fn new(database: &conclave_store::DumpReader, tables: &[TableSchema]) -> Self {
         let table = |shape: &TableSchema| Table {
@@ -55,11 +47,7 @@ impl Metadata {
             columns: shape.columns.clone(),
         };
         Self {
-            conclave_snapshot: if needs_plain_files(database) {
-                PLAIN_FILES_FORMAT
-            } else {
-                FORMAT_VERSION
-            },
+            conclave_snapshot: FORMAT_VERSION,
             schema: database.schema(),
             cluster_version: Some(database.cluster_version()),
             tables: tables.iter().map(table).collect(),

@@ -11,9 +11,7 @@ use conclave_store::{DumpReader, FileOwner, SnapshotJob};
 use conclave_workdirs::{DumpedDirectories, ResourceTree, SnapshotTrees};
 use futures::TryStreamExt;
 
-use crate::archive::{
-    ArchiveWriter, DATABASE_DIR, ENTRIES_FILE, FILES_DIR, METADATA_FILE, Metadata, needs_plain_files,
-};
+use crate::archive::{ArchiveWriter, DATABASE_DIR, ENTRIES_FILE, FILES_DIR, METADATA_FILE, Metadata};
 use crate::snapshots::{Inner, SnapshotContents};
 use crate::{SnapshotError, paths};
 
@@ -145,7 +143,6 @@ impl Inner {
             }
         }
         let deployments = self.tree.dumped(&database).await?;
-        let needs_plain_files = needs_plain_files(&database);
         drop(database);
         // This entry tells a restore that the snapshot includes working directories, even if there are none.
         output
@@ -156,11 +153,6 @@ impl Inner {
             output.add_entries(&tree, &listings)?;
             output.add_metadata(&listings)?;
             output.add_trees(&deployments)?;
-            if needs_plain_files {
-                for listings in deployments.listings() {
-                    output.add_entries(&tree, &listings?)?;
-                }
-            }
             output.writer.finish()
         };
         conclave_filesync::run_blocking(|| Ok(add_files())).await?

@@ -104,7 +104,6 @@ impl Snapshots {
     /// # Errors
     /// Fails if the snapshot ID is already in use.
     pub async fn create(&self, new: &NewSnapshot, contents: SnapshotContents) -> Result<ExecutionId, SnapshotError> {
-        self.inner.tree.require_upgraded_nodes().await?;
         let parameters =
             json!({"snapshot_id": new.id, "include_logs": contents.logs, "include_events": contents.events});
         let job = new_job(new.tenant.user_id(), parameters);
@@ -167,7 +166,6 @@ impl Snapshots {
         id: &SnapshotId,
         force: bool,
     ) -> Result<ExecutionId, SnapshotError> {
-        self.inner.tree.require_upgraded_nodes().await?;
         let job = new_job(cluster.user_id(), json!({"snapshot_id": id, "force": force}));
         self.inner.store.snapshot_restore(cluster, id, force, &job).await?;
         self.wake_worker_after_commit().await;

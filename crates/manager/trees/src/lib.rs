@@ -27,9 +27,7 @@ pub use item::Item;
 pub use objects::{Content, ContentReader, ObjectReader, ObjectStore, ObjectWriter, copy_contents};
 pub use repository::{Head, Proposal, Purpose, Repository};
 pub use tree::{Tree, mark_reachable};
-pub use working_copy::{
-    BINARY_NAMES_MARKER, OnConflict, Quota, QuotaExceeded, WorkingCopy, WorkingCopyOptions, recorded_usage,
-};
+pub use working_copy::{OnConflict, Quota, QuotaExceeded, WorkingCopy, WorkingCopyOptions, recorded_usage};
 
 /// The result of this crate's functions.
 pub type Result<T> = std::result::Result<T, conclave_filesync::FileSyncError>;

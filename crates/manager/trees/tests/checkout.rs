@@ -696,12 +696,12 @@ fn links_are_never_followed_and_unsupported_entries_are_reported() {
     fs::write(a.options.directory.join(std::ffi::OsStr::from_bytes(b"\xff")), "").unwrap();
     rustix::fs::mkfifoat(rustix::fs::CWD, a.path("pipe"), rustix::fs::Mode::RWXU).unwrap();
     a.push();
-    let expected = [
-        "\"\u{fffd}\" was not replicated: its name is not valid UTF-8",
-        "\"hard-link\" was not replicated: it is a private file of another account",
-    ];
+    let expected = ["\"hard-link\" was not replicated: it is a private file of another account"];
     assert_eq!(a.copy.take_warnings(), expected);
-    assert_eq!(Copy::stored(&store).names(), ["directory", "directory/private", "file"]);
+    assert_eq!(
+        Copy::stored(&store).names(),
+        ["directory", "directory/private", "file", "\u{fffd}"]
+    );
 }
 
 #[test]

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use conclave_filesync::{CheckMode, FileSyncError, parse_path, run_blocking, summarize_files};
 use conclave_operations::{Area, DirectoryName};
 use conclave_trees::{Checkout, CommitReport, Purpose};
-use conclave_types::Feature;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -215,10 +214,6 @@ impl Deployment {
             directories.path(Area::Work, &self.name),
         ))?;
         let failed = |action| FileSyncError::system(action, self.state.path());
-        let cluster = self.shared.files.consensus().state();
-        if cluster.borrow().supports(Feature::BinaryFileNames) {
-            self.state.allow_binary_names().map_err(failed("write to"))?;
-        }
         let generation = if others.is_empty() {
             let interrupted_in = self.state.uncommitted_since().map_err(failed("read"))?;
             let head = checkout.prepare(writer, interrupted_in.filter(|_| !self.state.is_legacy()))?;

@@ -33,7 +33,7 @@ pub(crate) async fn file_store_changed(files: &FileSync, seen: u64) {
 
 /// Returns whether a tenant can cause an error through the contents of its directories. Such an error must not fail a
 /// job, because that would degrade the cluster.
-pub(crate) fn is_tenant_error(error: &FileSyncError) -> bool {
+pub fn is_tenant_error(error: &FileSyncError) -> bool {
     use ErrorKind::{InvalidFilename, IsADirectory, NotADirectory, PermissionDenied, QuotaExceeded};
     use FileSyncError::{ChangedDuringRead, Conflict, NotFound, Path, Rejected, System};
     match error {

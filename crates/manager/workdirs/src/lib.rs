@@ -20,6 +20,7 @@ mod jobs;
 mod leases;
 mod maintenance;
 mod namespace;
+mod old_directories;
 mod operation;
 mod owner_cache;
 mod pacing;
@@ -50,9 +51,11 @@ use blueprint::Blueprint;
 pub use conclave_trees::Quota;
 use deployment::Deployment;
 use failures::CommitFailures;
+pub use jobs::is_tenant_error;
 use leases::LeaseRenewal;
 pub use leases::{Lease, RenewedLease};
 pub use namespace::{DumpedDirectories, ResourceTree, SnapshotTrees};
+pub use old_directories::{OldDirectories, UnstoredDirectory};
 pub use operation::{Inherited, StoredAttempt};
 pub use quarantine::quarantined_copies;
 use registry::Registry;
@@ -109,7 +112,7 @@ pub struct Workdirs {
 }
 
 impl Workdirs {
-    /// Starts the tasks that renew leases, migrate the directories of earlier releases, and free disk space.
+    /// Starts the tasks that renew leases and free disk space.
     ///
     /// # Errors
     /// Returns an error if the state directory cannot be created.

@@ -1,5 +1,5 @@
-//! Adopts the working directories of earlier releases, and removes the local directories of deleted deployments
-//! and tenants. A directory that has neither a row nor a recorded deletion is quarantined.
+//! Removes the local directories of deleted deployments and tenants. A directory that has neither a row nor a recorded
+//! deletion is quarantined.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -11,9 +11,7 @@ use conclave_operations::{Area, Directories, DirectoryName};
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{Round, RoundResult, Work};
 use conclave_store::FileOwner;
-use conclave_trees::Purpose;
 
-use crate::checkout::Extent;
 use crate::jobs::{MIN_PAUSE, file_store_changed, is_tenant_error, maintenance_job};
 use crate::owner_cache::OwnerCache;
 use crate::state_dir::StateDir;
@@ -29,8 +27,6 @@ const PAUSE_PER_DIRECTORY: Duration = Duration::from_millis(10);
 struct LocalDirectory {
     name: DirectoryName,
     number: Option<i64>,
-    is_legacy: bool,
-    has_release_3_leftovers: bool,
 }
 
 /// The directories on this node, and the deployments and blueprints in the database.
@@ -70,7 +66,7 @@ impl Work for Cleanup {
         file_store_changed(&self.workdirs.shared.files, self.seen).await;
     }
 
-    /// Retries the listing without backoff, so that an adoption starts as soon as the database is available.
+    /// Retries the listing without backoff, so that the copies are compared as soon as the database is available.
     fn next_delay(&self) -> Option<Duration> {
         self.directories.is_none().then_some(MIN_PAUSE)
     }
@@ -118,7 +114,7 @@ impl Workdirs {
         Ok(Some(inventory))
     }
 
-    /// Attempts every adoption and removal, even if one of them fails.
+    /// Attempts every comparison and removal, even if one of them fails.
     async fn run_pass(&self, inventory: Inventory) -> RoundResult {
         let mut outcome = Ok(Round::Done);
         let of_kind = |kind: &'static str| inventory.recorded.iter().filter(move |entry| entry.kind == kind);
@@ -129,8 +125,6 @@ impl Workdirs {
             let recorded = deployments.get(&local.name);
             let name = local.name.clone();
             let result = match recorded.filter(|entry| local.number.is_none_or(|number| number == entry.row_id)) {
-                Some(deployment) if local.is_legacy => self.adopt(deployment).await,
-                Some(deployment) if local.has_release_3_leftovers => self.adopt_if_idle(deployment).await,
                 Some(deployment) => self.compare_after_acceptance(&name, deployment).await,
                 None if name.is_system() => self.remove_if_tenant_is_deleted(local).await,
                 None => self.remove_deployment(local).await,
@@ -142,7 +136,7 @@ impl Workdirs {
                     tenant,
                     deployment,
                     %error,
-                    "failed to adopt or remove a working directory; retrying later"
+                    "failed to check or remove a working directory; retrying later"
                 );
                 if !is_tenant_error(&error) {
                     outcome = Err(error.into());
@@ -176,34 +170,6 @@ impl Workdirs {
         compared
     }
 
-    /// Leaves a directory that is in use alone, because its files may belong to an operation that is still running.
-    async fn adopt_if_idle(&self, deployment: &FileOwner) -> Result<(), FileSyncError> {
-        let is_in_use = self.shared.store.directory_is_in_use(deployment.row_id).await;
-        if is_in_use.map_err(database_error)? {
-            return Ok(());
-        }
-        self.adopt(deployment).await
-    }
-
-    /// Merges a directory that an earlier release left on this node into the store. No quota applies, because this
-    /// node has the only copy.
-    async fn adopt(&self, deployment: &FileOwner) -> Result<(), FileSyncError> {
-        let FileOwner {
-            tenant,
-            id,
-            row_id: number,
-            ..
-        } = deployment;
-        let key = DeploymentKey::new(tenant, id, *number);
-        let (session, mut warnings) = self.open_deployment(&key)?.begin(None).await?;
-        let committed = session.commit_extent(Purpose::Final, Extent::Unlimited).await;
-        let committed = committed.map(|(_, more)| warnings.extend(more));
-        for warning in warnings {
-            tracing::warn!(%tenant, deployment = id, warning, "adopted a working directory with a warning");
-        }
-        committed
-    }
-
     /// Hooks use the system directory without opening a working copy, so it may be in use whenever its tenant exists.
     async fn remove_if_tenant_is_deleted(&self, local: LocalDirectory) -> Result<(), FileSyncError> {
         let exists = self.shared.store.tenant_exists(&local.name.tenant().into()).await;
@@ -224,7 +190,7 @@ impl Workdirs {
             let name = &local.name;
             let path = directories.path(Area::Work, name);
             let remove = || {
-                if local.is_legacy && path.read_dir()?.next().is_some() {
+                if state.is_legacy() && path.read_dir()?.next().is_some() {
                     return Ok(());
                 }
                 if !is_deleted && directories.number(name)? == local.number {
@@ -266,8 +232,6 @@ fn list(directories: &Directories) -> io::Result<Inventory> {
     let local = |name: DirectoryName| {
         Ok(LocalDirectory {
             number: directories.number(&name)?,
-            is_legacy: StateDir::of(directories, Area::Work, &name).is_legacy(),
-            has_release_3_leftovers: StateDir::of(directories, Area::Work, &name).has_release_3_leftovers(),
             name,
         })
     };

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use conclave_operations::{Area, Directories, DirectoryName};
 use conclave_runtime::durable::{self, Durability};
-use conclave_trees::BINARY_NAMES_MARKER;
 use uuid::Uuid;
 
 use crate::quarantine::children;
@@ -110,13 +109,6 @@ impl StateDir {
             Ok(text) => text == lineage.to_string(),
             Err(error) => error.kind() == ErrorKind::NotFound && lineage.is_nil(),
         }
-    }
-
-    pub(crate) fn allow_binary_names(&self) -> io::Result<()> {
-        if self.0.join(BINARY_NAMES_MARKER).exists() {
-            return Ok(());
-        }
-        self.write(BINARY_NAMES_MARKER, "")
     }
 
     pub(crate) fn set_lineage(&self, lineage: Uuid) -> io::Result<()> {

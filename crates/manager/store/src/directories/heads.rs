@@ -31,10 +31,10 @@ pub struct DirectoryHead {
     pub mirror: DirectoryMirror,
 }
 
-/// The relation between a deployment's directories and their copy in the Raft manifest.
+/// The relation between a deployment's directories and the copy that version 0.3 kept in the Raft manifest.
 #[derive(Debug, Clone)]
 pub struct DirectoryMirror {
-    /// The tree that the manifest held at the last exchange.
+    /// The tree that the manifest held when a node of version 0.4 to 0.6 last synchronized the two.
     pub mirrored: Value,
     /// Whether the manifest's copy is obsolete.
     pub is_migrated: bool,
@@ -54,7 +54,8 @@ pub struct DirectoryCommit<'a> {
     pub lease: Option<&'a str>,
     /// The result of the lease's operation. It ends the lease.
     pub reply: Option<&'a str>,
-    pub mirror: Option<DirectoryMirror>,
+    /// Whether the tree includes the manifest's copy, which thereby becomes obsolete.
+    pub is_import: bool,
 }
 
 fn head(row: &Row) -> DirectoryHead {
@@ -141,7 +142,7 @@ impl Store {
             UPDATE directories.heads SET tree = $2, revision = revision + 1,
                 version = coalesce((SELECT version FROM added), version),
                 last_commits = last_commits || jsonb_strip_nulls(jsonb_build_object($4::text, $5::uuid)),
-                mirrored = coalesce($6, mirrored), is_migrated = coalesce($7, is_migrated)
+                mirrored = CASE WHEN $6 THEN 'null' ELSE mirrored END, is_migrated = is_migrated OR $6
             WHERE deployment = $1 RETURNING version";
         let DirectoryCommit {
             deployment,
@@ -149,16 +150,11 @@ impl Store {
             is_checkpoint,
             node,
             id,
-            mirror,
+            is_import,
             ..
         } = commit;
-        let mirrored = mirror.as_ref().map(|mirror| &mirror.mirrored);
-        let is_migrated = mirror.as_ref().map(|mirror| mirror.is_migrated);
         let updated = transaction
-            .write_one(
-                update,
-                &[deployment, tree, is_checkpoint, node, id, &mirrored, &is_migrated],
-            )
+            .write_one(update, &[deployment, tree, is_checkpoint, node, id, is_import])
             .await?;
         if let Some((lease, reply)) = commit.lease.zip(commit.reply) {
             transaction.write(STORE_REPLY, &[node, &lease, &reply]).await?;
@@ -166,25 +162,6 @@ impl Store {
         }
         transaction.commit().await?;
         Ok(Ok(updated.get(0)))
-    }
-
-    /// Returns whether some nodes may still keep directories only in the Raft manifest.
-    pub async fn directories_are_mirrored(&self) -> Result<bool, StoreError> {
-        let sql = "SELECT is_mirrored FROM directories.state";
-        Ok(self.client().await?.read_one(sql, &[]).await?.get(0))
-    }
-
-    /// Records that `node` keeps directories in the database. Returns whether some of the `members` may not.
-    pub async fn directories_announce(&self, node: &str, members: &[String]) -> Result<bool, StoreError> {
-        let client = self.writer(&Bookkeeping).await?;
-        let sql = "UPDATE directories.state SET upgraded_nodes = array_append(array_remove(upgraded_nodes, $1), $1),
-                is_mirrored = NOT array_append(upgraded_nodes, $1) @> $2
-            WHERE is_mirrored AND ($1::text <> ALL(upgraded_nodes) OR upgraded_nodes @> $2)";
-        client.write(sql, &[&node, &members]).await?;
-        Ok(client
-            .read_one("SELECT is_mirrored FROM directories.state", &[])
-            .await?
-            .get(0))
     }
 }
 

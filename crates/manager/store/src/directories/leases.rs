@@ -156,19 +156,6 @@ impl Store {
         Ok(true)
     }
 
-    /// Gives a lease to the open task of an operation that version 0.3 started.
-    pub async fn directory_adopt(&self, token_hash: &str) -> Result<(), StoreError> {
-        let sql = "INSERT INTO directories.leases (token_hash, deployment, execution_id, node)
-            SELECT t.token_hash, e.deployment_row_id, e.id, t.worker
-            FROM remote_tasks t JOIN executions e ON e.id = t.execution_id
-            WHERE t.token_hash = $1 AND t.reply IS NULL FOR SHARE OF t ON CONFLICT DO NOTHING";
-        self.writer(&Bookkeeping)
-            .await?
-            .write(sql, &[&token_hash])
-            .await
-            .map(drop)
-    }
-
     /// Records that the commit of a lease waits for disk space. Returns whether the commit must stop waiting: it is
     /// overdue, and its execution has ended or is being cancelled.
     pub async fn directory_report_space_wait(&self, token_hash: &str, is_overdue: bool) -> Result<bool, StoreError> {
@@ -198,7 +185,7 @@ impl Store {
         Ok(row.map(|row| row.get(0)))
     }
 
-    /// Returns whether an operation of any release may be using a deployment's directories.
+    /// Returns whether an operation may be using a deployment's directories.
     pub async fn directory_is_in_use(&self, deployment: i64) -> Result<bool, StoreError> {
         let sql = concat!(
             "SELECT EXISTS (SELECT FROM directories.leases WHERE deployment = $1)

@@ -11,9 +11,9 @@ use conclave_runtime::durable::{self, Durability, FileOptions};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::WorkingCopy;
 use super::directory::{Identity, Stamp};
 use super::patch::{self, Patch};
-use super::{BINARY_NAMES_MARKER, WorkingCopy};
 use crate::item::{decode_with_attributes, encode_with_attributes};
 use crate::{Item, Result};
 
@@ -209,7 +209,7 @@ impl WorkingCopy {
             .patch
             .as_ref()
             .is_some_and(|patch| patch.is_worthwhile(&self.baseline));
-        if !is_worthwhile || !self.options.state_dir.join(BINARY_NAMES_MARKER).exists() {
+        if !is_worthwhile {
             self.patch = None;
         }
         self.write_baseline(PENDING_FILE)

@@ -40,10 +40,6 @@ pub use pull::OnConflict;
 pub use quota::{Quota, QuotaExceeded};
 use watch::ChangeWatch;
 
-/// If a state directory has a file of this name, version 0.4 no longer uses it. Its working copy then also commits
-/// names that are not UTF-8, and saves patches of its baseline.
-pub const BINARY_NAMES_MARKER: &str = "binary-names";
-
 /// The settings of a [`WorkingCopy`].
 #[derive(Debug, Clone)]
 pub struct WorkingCopyOptions {

@@ -9,7 +9,7 @@ use super::plan::LocalChanges;
 use super::quota::SparseSizes;
 use super::walk::Walk;
 use super::watch::{ChangeWatch, Suspicion};
-use super::{BINARY_NAMES_MARKER, Quota, QuotaExceeded, WorkingCopy};
+use super::{Quota, QuotaExceeded, WorkingCopy};
 use crate::Result;
 
 /// Minimum number of entries for using inotify. A smaller working copy is scanned every time, which takes less than a
@@ -137,19 +137,14 @@ impl WorkingCopy {
             None => name.to_vec(),
             Some(parent) => [parent.as_bytes(), name].join(&b'/'),
         };
-        let reason = match self
-            .options
-            .public_path
-            .join(&bytes)
-            .and_then(|_| FilePath::new(&bytes))
-        {
-            Ok(path) if str::from_utf8(name).is_ok() || self.baseline.paths.contains_key(&path) => return Some(path),
-            Ok(path) if self.options.state_dir.join(BINARY_NAMES_MARKER).exists() => return Some(path),
-            Ok(_) => "its name is not valid UTF-8".to_owned(),
-            Err(fault) => fault.to_string(),
-        };
-        self.report_skipped(&bytes, &reason);
-        None
+        let public_path = self.options.public_path.join(&bytes);
+        match public_path.and_then(|_| FilePath::new(&bytes)) {
+            Ok(path) => Some(path),
+            Err(fault) => {
+                self.report_skipped(&bytes, &fault.to_string());
+                None
+            }
+        }
     }
 
     /// Adds a warning, once for each path.

@@ -13,7 +13,7 @@ use rand::SeedableRng;
 use rand::seq::IndexedRandom;
 use uuid::Uuid;
 
-use super::{BINARY_NAMES_MARKER, Capture, Quota, WorkingCopy, WorkingCopyOptions};
+use super::{Capture, Quota, WorkingCopy, WorkingCopyOptions};
 use crate::{ObjectReader, ObjectStore, ObjectWriter, Result};
 
 thread_local! {
@@ -98,7 +98,6 @@ impl Fixture {
         };
         fs::create_dir(&options.directory).unwrap();
         fs::create_dir(&options.state_dir).unwrap();
-        fs::write(options.state_dir.join(BINARY_NAMES_MARKER), "").unwrap();
         let mut fixture = Self {
             copy: WorkingCopy::new(options),
             _root: root,
@@ -234,10 +233,9 @@ fn baseline_patch_applies_only_if_its_commit_was_accepted() {
     fixture.assert_all_committed("patch");
     assert!(full_file() == before, "a small commit rewrote the whole baseline");
 
-    // Version 0.4 reads no patches. The leftover patch is what a crash after the full write would leave.
+    // A large commit rewrites the baseline. A crash after that write would leave the old patch.
     let leftover = fs::read(state_dir.join("baseline-patch")).unwrap();
-    fs::remove_file(state_dir.join(BINARY_NAMES_MARKER)).unwrap();
-    assert!(fixture.run("echo more >> 7"));
+    assert!(fixture.run("for n in $(seq 300); do echo more >> $n; done"));
     fixture.commit();
     assert!(full_file() != before);
     fs::write(state_dir.join("baseline-patch"), leftover).unwrap();

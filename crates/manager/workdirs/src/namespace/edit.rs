@@ -55,10 +55,7 @@ impl Storage {
             let mut commit = self.replacement(&head, tree);
             commit.base.epoch = start.position.epoch;
             match self.query(|| self.store.directory_commit(&commit))? {
-                Ok(version) => {
-                    self.update_mirror(&key)?;
-                    return Ok(version.unsigned_abs());
-                }
+                Ok(version) => return Ok(version.unsigned_abs()),
                 Err(CommitVerdict::Expired) => {
                     return Err(FileSyncError::Unavailable("the upload took too long; try again".into()));
                 }

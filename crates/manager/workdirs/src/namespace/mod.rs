@@ -6,7 +6,6 @@ mod history;
 mod rules;
 mod snapshot_trees;
 mod snapshots;
-mod upgrade;
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -181,10 +180,9 @@ impl ResourceTree {
         let Some(Ok([tenant, id])) = scope(path).map(<[String; 2]>::try_from) else {
             return Ok(None);
         };
-        let finding = self
-            .storage
-            .run(move |storage| storage.find_head(&storage.node, &tenant, &id));
-        let Some(head) = finding.await? else { return Ok(None) };
+        let Some(head) = self.storage.find_head_after_import(&tenant, &id).await? else {
+            return Ok(None);
+        };
         let mounts = DeploymentKey::of(&head).mounts()?;
         let Some(mount) = mounts.iter().find(|mount| path.is_within(&mount.public)) else {
             return Ok(None);

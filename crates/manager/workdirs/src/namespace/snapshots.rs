@@ -4,39 +4,21 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use conclave_filesync::{FileSyncError, Listing, parse_path};
+use conclave_filesync::{FileSyncError, parse_path};
 use conclave_store::{DirectoryHead, DumpReader, SnapshotJob};
 use conclave_trees::{Change, ObjectWriter, Tree, import, write_bundle};
 
-use super::{Location, ResourceTree, SnapshotTrees};
-use crate::storage::{DeploymentKey, RESOURCES, Storage, database_error, decode_tree};
+use super::{ResourceTree, SnapshotTrees};
+use crate::storage::{DeploymentKey, RESOURCES, Storage, database_error, decode_tree, manifest_copies};
 use crate::{AREA, Result};
 
 /// The directories of all deployments at the instant of a database dump.
 pub struct DumpedDirectories {
     storage: Storage,
-    heads: Vec<DirectoryHead>,
     roots: Vec<(DeploymentKey, Tree)>,
 }
 
 impl DumpedDirectories {
-    fn new(storage: &Storage, mut heads: Vec<DirectoryHead>) -> Result<Self> {
-        let mut roots = Vec::new();
-        for head in &mut heads {
-            let key = DeploymentKey::of(head);
-            // The dump may lack changes that are only in the manifest.
-            if !head.mirror.is_migrated {
-                *head = storage.head(&storage.node, &key)?;
-            }
-            roots.push((key, decode_tree(&head.tree)?));
-        }
-        Ok(Self {
-            storage: storage.clone(),
-            heads,
-            roots,
-        })
-    }
-
     /// Returns the content of [`SnapshotTrees::ROOTS_FILE`].
     pub fn encode_roots(&self) -> String {
         serde_json::json!(self.roots).to_string()
@@ -53,52 +35,31 @@ impl DumpedDirectories {
         let trees = self.roots.iter().map(|(_, tree)| *tree).collect();
         write_bundle(&self.storage, trees, write)
     }
-
-    /// Returns the entries of each deployment's directories. The iterator blocks.
-    pub fn listings(&self) -> impl Iterator<Item = Result<Vec<Listing>>> {
-        self.heads.iter().map(|head| self.list(head))
-    }
-
-    fn list(&self, head: &DirectoryHead) -> Result<Vec<Listing>> {
-        let storage = &self.storage;
-        let key = DeploymentKey::of(head);
-        let tree = decode_tree(&head.tree)?;
-        let mut listings = Vec::new();
-        for mount in key.mounts()? {
-            let location = Location {
-                quota: conclave_trees::Quota::UNLIMITED,
-                head: head.clone(),
-                tree,
-                public: mount.public,
-                in_tree: mount.in_tree,
-            };
-            listings.extend(location.entry(storage)?);
-            listings.extend(location.descendants(storage)?);
-        }
-        Ok(listings)
-    }
 }
 
 impl ResourceTree {
-    /// Moves every deployment's files from the manifest into the database, so that the next dump refers to them.
+    /// Checks that the next dump refers to the files of every deployment.
     ///
     /// # Errors
-    /// Fails if the database or the file store is unavailable.
+    /// Fails while the directories of a deployment have not been imported from the manifest.
     pub async fn prepare_dump(&self) -> Result<()> {
-        let migrate = |storage: &Storage| {
-            let heads = storage.query(|| storage.store.directory_heads(None))?;
-            let mut unmigrated = heads.iter().filter(|head| !head.mirror.is_migrated);
-            unmigrated.try_for_each(|head| storage.finish_migration(&head.tenant, &head.id))
-        };
-        self.storage.run(migrate).await
+        let manifest = self.storage.run(Storage::replayed_manifest).await?;
+        for (tenant, id) in manifest_copies(&manifest)? {
+            self.storage.find_head_after_import(&tenant, &id).await?;
+        }
+        Ok(())
     }
 
     /// Returns the directories that belong to a dump.
     pub async fn dumped(&self, dump: &DumpReader) -> Result<DumpedDirectories> {
-        let heads = dump.directory_heads().await.map_err(database_error)?;
-        self.storage
-            .run(move |storage| DumpedDirectories::new(storage, heads))
-            .await
+        let mut roots = Vec::new();
+        for head in dump.directory_heads().await.map_err(database_error)? {
+            roots.push((DeploymentKey::of(&head), decode_tree(&head.tree)?));
+        }
+        Ok(DumpedDirectories {
+            storage: self.storage.clone(),
+            roots,
+        })
     }
 
     /// Replaces the directories of all deployments with those of an unpacked snapshot. Without `trees`, they are
@@ -127,7 +88,7 @@ impl ResourceTree {
 impl Storage {
     /// Replaces a deployment's directories. It reads nothing that it replaces, because that may be damaged.
     fn restore_tree(&self, job: &SnapshotJob, key: &DeploymentKey, trees: &SnapshotTrees) -> Result<()> {
-        self.discard_unmigrated(key)?;
+        self.discard_manifest_copy(key)?;
         let head = self.head(&self.node, key)?;
         let mut writer = ObjectWriter::new(self);
         let tree = trees.copy(key, &mut writer)?;
@@ -147,7 +108,7 @@ impl Storage {
         // Snapshots of releases 1 and 2 have no working directories, and must not delete the existing ones.
         let is_complete = unpacked.join(AREA).exists();
         if is_complete {
-            self.discard_unmigrated(key)?;
+            self.discard_manifest_copy(key)?;
         }
         let head = self.head(&self.node, key)?;
         let mut writer = ObjectWriter::new(self);

@@ -114,9 +114,6 @@ impl RemoteRepository {
         if attempt.should_scan && !checkout.has_changes(None)? {
             return Ok(Committed::default());
         }
-        if self.task.directories.is_none() {
-            self.call::<()>(Action::AdoptLease)?;
-        }
         let failed = || FileSyncError::system("lock a directory in", directories.root());
         let name = DirectoryName::new(&key.tenant, &key.id);
         let Some(turn) = WorkerTurn::try_take(directories, &name).map_err(failed())? else {

@@ -25,7 +25,7 @@ struct Request {
     action: Action,
 }
 
-/// The methods of [`conclave_trees::Repository`], and the start and end of a lease.
+/// The methods of [`conclave_trees::Repository`], and the end of a lease.
 #[derive(Serialize, Deserialize)]
 enum Action {
     Head,
@@ -34,7 +34,6 @@ enum Action {
     Reserve(Vec<ContentHash>),
     Write,
     Commit(Proposal),
-    AdoptLease,
     ReleaseLease,
     ReportSpaceWait { is_overdue: bool },
 }

@@ -70,7 +70,6 @@ fn serve(storage: &Storage, token_hash: String, logs: EventSink, body: &Bytes) -
             return encode(&must_stop, &[]);
         }
         Action::Write => repository.write(objects)?,
-        Action::AdoptLease => storage.query(|| storage.store.directory_adopt(&lease.token_hash))?,
         Action::ReleaseLease => {
             storage.query(|| storage.store.directory_release(lease.deployment, &lease.token_hash))?
         }

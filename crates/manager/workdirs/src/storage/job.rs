@@ -1,4 +1,4 @@
-//! The job that migrates the directories of version 0.3, and collects garbage whenever that is due.
+//! The job that collects garbage whenever that is due.
 
 use std::time::Duration;
 
@@ -7,7 +7,6 @@ use conclave_runtime::job::{Round, RoundResult, Work};
 
 use super::Storage;
 use super::collection::CollectionStep;
-use crate::Result;
 use crate::jobs::{MIN_PAUSE, file_store_changed, maintenance_job};
 
 const MAX_PAUSE: Duration = Duration::from_secs(600);
@@ -20,7 +19,6 @@ impl Storage {
             .quiet();
         let collector = Collector {
             storage: self.until_shutdown(tasks),
-            is_migrated: false,
             is_postponed: false,
             remaining: None,
             seen: None,
@@ -29,30 +27,14 @@ impl Storage {
     }
 }
 
-#[derive(Clone)]
 struct Collector {
     storage: Storage,
-    is_migrated: bool,
     /// Whether the last round was skipped, because the database was not known to be current.
     is_postponed: bool,
     /// The step at which this node's last collection failed.
     remaining: Option<CollectionStep>,
     /// The version of the file store at the start of the last round, if that round succeeded.
     seen: Option<u64>,
-}
-
-impl Collector {
-    /// Collects garbage even if the migration fails. This function blocks.
-    fn run_pass(&mut self) -> Result<()> {
-        let migrated = if self.is_migrated {
-            Ok(true)
-        } else {
-            self.storage.migrate_all()
-        };
-        self.storage.collect_garbage(&mut self.remaining)?;
-        self.is_migrated = migrated?;
-        Ok(())
-    }
 }
 
 impl Work for Collector {
@@ -63,13 +45,13 @@ impl Work for Collector {
         if self.is_postponed {
             return Ok(Round::NotDue);
         }
-        let mut collector = self.clone();
-        let pass = self.storage.run(move |_| {
-            let result = collector.run_pass();
-            Ok((collector, result))
+        let mut remaining = self.remaining;
+        let pass = self.storage.run(move |storage| {
+            let result = storage.collect_garbage(&mut remaining);
+            Ok((remaining, result))
         });
-        let (collector, result) = pass.await?;
-        *self = collector;
+        let (remaining, result) = pass.await?;
+        self.remaining = remaining;
         result?;
         self.seen = Some(seen);
         Ok(Round::Done)
@@ -84,7 +66,6 @@ impl Work for Collector {
     }
 
     fn next_delay(&self) -> Option<Duration> {
-        let is_waiting_for_upgrade = self.seen.is_some() && !self.is_migrated;
-        (is_waiting_for_upgrade || self.is_postponed).then_some(MIN_PAUSE)
+        self.is_postponed.then_some(MIN_PAUSE)
     }
 }

@@ -21,12 +21,12 @@ use conclave_trees::Tree;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::{AREA, Result};
 pub use archived::ArchivedDirectories;
 pub(crate) use check::{damaged_roots, describe_damage};
-pub(crate) use manifest::{ManifestChunks, manifest_entries};
+pub(crate) use manifest::{ManifestChunks, manifest_copies, manifest_entries, manifest_roots};
 pub(crate) use repository::StoredDirectories;
 pub(crate) use usage::{DeploymentUsage, StoredUsage};
 
@@ -50,7 +50,7 @@ pub(crate) struct DeploymentKey {
 /// One of a deployment's two directories.
 #[derive(Debug, Clone)]
 pub(crate) struct Mount {
-    /// The path under which clients see the directory. Version 0.3 stores it there in the manifest.
+    /// The path under which clients see the directory. Version 0.3 stored it there in the manifest.
     pub(crate) public: FilePath,
     pub(crate) in_tree: FilePath,
 }
@@ -89,8 +89,10 @@ pub(crate) struct Storage {
     pub(crate) store: Store,
     pub(crate) files: FileSync,
     pub(crate) node: Arc<str>,
-    /// Whether this node's manifest has the last change that a node of version 0.3 has made.
-    has_final_manifest: Arc<AtomicBool>,
+    /// Whether this node's manifest has caught up with the cluster since the start.
+    has_replayed_manifest: Arc<AtomicBool>,
+    /// Notified when a reader finds that the manifest has a copy of a deployment's directories.
+    pub(crate) import_requested: Arc<Notify>,
     verified_rows: Arc<check::VerifiedRows>,
     threads: Arc<Semaphore>,
     /// Interrupts background work.
@@ -103,7 +105,8 @@ impl Storage {
             store: store.clone(),
             files: files.clone(),
             node: node.into(),
-            has_final_manifest: Arc::default(),
+            has_replayed_manifest: Arc::default(),
+            import_requested: Arc::default(),
             verified_rows: Arc::default(),
             threads: Arc::new(Semaphore::new(MAX_THREADS)),
             stop: Shutdown::never(),

@@ -1,14 +1,21 @@
 //! One writer's access to the stored directories of a deployment.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use conclave_attempts::CommitVerdict;
 use conclave_filesync::{ContentHash, FileSyncError};
+use conclave_runtime::Retry;
 use conclave_store::{DirectoryCommit, DirectoryHead};
 use conclave_trees::{Head, ObjectReader, ObjectStore, Proposal, Purpose, Repository, Tree};
 use serde_json::json;
 
-use super::{DeploymentKey, Storage, database_error, decode_tree};
+use super::{DeploymentKey, Storage, database_error, decode_tree, manifest_roots};
+use crate::conclusion::is_outage;
 use crate::{Lease, Result};
+
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(10);
+const IMPORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub(crate) struct StoredDirectories {
@@ -16,23 +23,51 @@ pub(crate) struct StoredDirectories {
     pub(crate) key: DeploymentKey,
     /// The node that has the checkout.
     pub(crate) node: String,
-    /// Only the adoption of a directory from release 1 or 2 needs no lease.
+    /// Only the adoption of a directory from an earlier release needs no lease.
     pub(crate) lease: Option<Lease>,
 }
 
 impl Storage {
-    /// Returns the head of a deployment as `node` sees it, with every change that version 0.3 has made.
+    /// Returns the head of a deployment as `node` sees it. It fails while the head lacks files that are still in the
+    /// manifest, because the directories would appear empty or outdated.
     pub(crate) fn find_head(&self, node: &str, tenant: &str, id: &str) -> Result<Option<DirectoryHead>> {
+        // An import commits the head before it deletes the manifest's copy, so the manifest is read first.
+        let manifest = self.replayed_manifest()?;
+        let Some(head) = self.stored_head(node, tenant, id)? else {
+            return Ok(None);
+        };
+        if manifest_roots(&manifest, tenant, id)?.is_empty() {
+            return Ok(Some(head));
+        }
+        self.import_requested.notify_one();
+        if !head.mirror.is_migrated {
+            return Err(FileSyncError::Unavailable(format!(
+                "the directories of deployment {tenant}/{id} have not been imported from the file store yet"
+            )));
+        }
+        Ok(Some(head))
+    }
+
+    /// Like [`Self::find_head`], for a request that should outlast a short import.
+    pub(crate) async fn find_head_after_import(&self, tenant: &str, id: &str) -> Result<Option<DirectoryHead>> {
+        let find = || {
+            let tenant = tenant.to_owned();
+            let id = id.to_owned();
+            self.run(move |storage| storage.find_head(&storage.node, &tenant, &id))
+        };
+        let has_copy = manifest_roots(&self.files.manifest(), tenant, id).is_ok_and(|roots| !roots.is_empty());
+        if !has_copy {
+            return find().await;
+        }
+        let retry = Retry::with_interval(IMPORT_POLL_INTERVAL).give_up_after(IMPORT_TIMEOUT);
+        retry.run(find, is_outage).await
+    }
+
+    /// Returns a head that may lack the files in the manifest.
+    pub(crate) fn stored_head(&self, node: &str, tenant: &str, id: &str) -> Result<Option<DirectoryHead>> {
         let tenant = &tenant.into();
         let id = &id.into();
-        loop {
-            let Some(head) = self.query(|| self.store.directory_head(node, tenant, id))? else {
-                return Ok(None);
-            };
-            if self.exchange_with_manifest(&head)? {
-                return Ok(Some(head));
-            }
-        }
+        self.query(|| self.store.directory_head(node, tenant, id))
     }
 
     pub(crate) fn head(&self, node: &str, key: &DeploymentKey) -> Result<DirectoryHead> {
@@ -52,7 +87,7 @@ impl Storage {
             id: None,
             lease: None,
             reply: None,
-            mirror: None,
+            is_import: false,
         }
     }
 }
@@ -97,8 +132,6 @@ impl Repository for StoredDirectories {
             Purpose::Result(reply) => Some(reply.as_str()),
             Purpose::Checkpoint | Purpose::Final => None,
         };
-        // A node of version 0.3 must find the files in the manifest before it sees the result.
-        let is_mirrored = storage.may_be_mirrored();
         let commit = DirectoryCommit {
             deployment: self.key.number,
             base: proposal.base,
@@ -107,8 +140,8 @@ impl Repository for StoredDirectories {
             node,
             id: proposal.id,
             lease,
-            reply: reply.filter(|_| !is_mirrored),
-            mirror: None,
+            reply,
+            is_import: false,
         };
         // The checkout resolves an unknown outcome, so this request is not retried here.
         let committed = storage.wait(async {
@@ -117,13 +150,6 @@ impl Repository for StoredDirectories {
             }
             storage.store.directory_commit(&commit).await.map_err(database_error)
         })?;
-        if is_mirrored && committed.is_ok() {
-            storage.update_mirror(&self.key)?;
-            if let Some((lease, reply)) = lease.zip(reply) {
-                storage.query(|| storage.store.remote_task_reply(node, lease, reply))?;
-                storage.query(|| storage.store.directory_release(self.key.number, lease))?;
-            }
-        }
         Ok(committed.err().unwrap_or(CommitVerdict::Accepted))
     }
 }

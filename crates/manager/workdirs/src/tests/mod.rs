@@ -2,15 +2,14 @@
 
 mod copies;
 mod history;
+mod old_directories;
 mod space;
-mod upgrades;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_cluster_state::NodeId;
-use conclave_cluster_state::settings::CLUSTER_VERSION;
 use conclave_consensus::{BootstrapOptions, InMemoryStateLog, bootstrap_cluster, identity_dir};
 use conclave_filesync::{Expected, FileSync, FileSyncOptions, chunk_hash};
 use conclave_net::NodeIdentity;
@@ -43,13 +42,13 @@ struct Node {
     _directory: TempDir,
 }
 
-async fn start_file_store(node: &NodeSettings, cluster_version: u32, tasks: &Tasks) -> FileSync {
+async fn start_file_store(node: &NodeSettings, tasks: &Tasks) -> FileSync {
     let bootstrap = BootstrapOptions {
         data_dir: node.data_dir.clone(),
         node_name: node.name.clone(),
         address: "127.0.0.1".into(),
         ports: Default::default(),
-        settings: [CLUSTER_VERSION.entry(&cluster_version)].into(),
+        settings: Default::default(),
     };
     bootstrap_cluster(&bootstrap).unwrap();
     let identity = NodeIdentity::load(&identity_dir(&node.data_dir)).unwrap();
@@ -64,10 +63,10 @@ async fn start_file_store(node: &NodeSettings, cluster_version: u32, tasks: &Tas
 
 impl Node {
     async fn start() -> Self {
-        Self::start_with(5, None).await
+        Self::start_with(None).await
     }
 
-    async fn start_with(cluster_version: u32, tenant_bytes: Option<u64>) -> Self {
+    async fn start_with(tenant_bytes: Option<u64>) -> Self {
         let tasks = Tasks::new("test");
         let database = TestDatabase::create().await;
         let connected = tokio_postgres::connect(&database.connection_string(), tokio_postgres::NoTls).await;
@@ -82,7 +81,7 @@ impl Node {
             data_dir: directory.path().join("node1"),
             quota: QUOTA,
         };
-        let files = start_file_store(&node, cluster_version, &tasks).await;
+        let files = start_file_store(&node, &tasks).await;
         let accounts = TenantAccounts::single(Account::for_children("nobody").unwrap());
         let directories = Directories::prepare(node.data_dir.join("operations"), Arc::new(accounts)).unwrap();
         let options = WorkdirsOptions {

@@ -29,7 +29,7 @@ impl Node {
         }
     }
 
-    async fn put_resource(&self, path: &str, content: Vec<u8>) {
+    pub(super) async fn put_resource(&self, path: &str, content: Vec<u8>) {
         let files = &self.workdirs.shared.files;
         let stored = files.put_file(path, Cursor::new(content), 0o600, None, Expected::Anything);
         stored.await.unwrap();
@@ -56,7 +56,7 @@ impl Node {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn history_shrinks_to_what_the_tenant_limit_leaves() {
-    let node = Node::start_with(5, Some(3 << 20)).await;
+    let node = Node::start_with(Some(3 << 20)).await;
     node.commit_versions(0..6).await;
     node.maintain_space().await;
     assert_eq!(node.previous_version_count().await, 2);
@@ -72,7 +72,7 @@ async fn history_shrinks_to_what_the_tenant_limit_leaves() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_history_of_a_damaged_deployment_is_not_released() {
-    let node = Node::start_with(5, None).await;
+    let node = Node::start().await;
     node.commit_versions(0..4).await;
     let session = node.begin().await;
     node.write_file(b"current");
@@ -87,7 +87,7 @@ async fn the_history_of_a_damaged_deployment_is_not_released() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn previous_versions_of_resource_files_expire_after_30_days() {
-    let node = Node::start_with(5, None).await;
+    let node = Node::start().await;
     let files = &node.workdirs.shared.files;
     let path = "tenant-resources/default_tenant/notes";
     node.execute("UPDATE health.clock SET horizon = now() + interval '1 hour'")
@@ -106,26 +106,24 @@ async fn previous_versions_of_resource_files_expire_after_30_days() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deleted_files_are_released_only_after_the_upgrade_is_finalized() {
-    for (cluster_version, kept) in [(4, 1), (5, 0)] {
-        let node = Node::start_with(cluster_version, None).await;
-        let files = &node.workdirs.shared.files;
-        let paths = ["snapshots/old/old.zip", "global-resources/image"];
-        for (seed, path) in (0..).zip(paths) {
-            node.put_resource(path, noise(seed, 1100 * KIB)).await;
-            files.remove(path).await.unwrap();
-        }
-        let report = node.free_space().await;
-        assert!(report.errors.is_empty(), "{report:?}");
-        assert_eq!(paths.map(|path| files.versions(path).unwrap().len()), [kept; 2]);
-        assert_eq!(node.chunk_kibibytes() / 2200, kept as u64);
-        node.stop().await;
+async fn deleted_files_are_released() {
+    let node = Node::start().await;
+    let files = &node.workdirs.shared.files;
+    let paths = ["snapshots/old/old.zip", "global-resources/image"];
+    for (seed, path) in (0..).zip(paths) {
+        node.put_resource(path, noise(seed, 1100 * KIB)).await;
+        files.remove(path).await.unwrap();
     }
+    let report = node.free_space().await;
+    assert!(report.errors.is_empty(), "{report:?}");
+    assert_eq!(paths.map(|path| files.versions(path).unwrap().len()), [0, 0]);
+    assert!(node.chunk_kibibytes() < 1100);
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_release_keeps_the_chunks_of_transfers_and_pinned_states() {
-    let node = Node::start_with(5, None).await;
+    let node = Node::start().await;
     let files = &node.workdirs.shared.files;
     let remaining_after_release = async || {
         files.release_unused_chunks().await.unwrap();

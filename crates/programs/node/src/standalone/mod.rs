@@ -76,6 +76,7 @@ pub async fn serve_standalone_api(config: &NodeConfig, program: &Path, store: St
         lost_entry_dirs: &Vec::new,
     };
     let application = Application::start(&inputs, cluster, WorkerStart::OnFirstOperation).await?;
+    crate::migrations::start(&application.workdirs, &store, &schema, tasks);
     let ldap = Ldap::new(store.clone(), secrets.clone());
     let single_node = Arc::new(SingleNode::new(config, &identity, store.clone()));
     let api = start_api(&inputs, &application, ldap, single_node)?;

@@ -27,7 +27,7 @@ use crate::database::DatabaseBackend;
 use crate::joining::Joining;
 use crate::listeners::Listeners;
 use crate::preflight::Preflight;
-use crate::{log_bundles, public_ports, restart};
+use crate::{log_bundles, migrations, public_ports, restart};
 use conclave_settings::LiveSettings;
 use control_plane::{ControlPlane, ControlPlaneSockets};
 use health::{Health, ReporterOptions};
@@ -118,15 +118,13 @@ pub(crate) async fn start_node(
 
     // The components below open their connections on the services runtime.
     let _runtime_guard = services_runtime.enter();
-    let status = control_plane.status_api.collector();
     startup.settings.start_sync(
         preflight.file,
         crate::check_files,
         &control_plane.consensus,
-        status,
         &task_groups.services,
     );
-    let (storage, backups) = Storage::start(&startup, &control_plane, listeners.files)?;
+    let (mut storage, backups) = Storage::start(&startup, &control_plane, listeners.files)?;
     let joining = Joining {
         consensus: control_plane.consensus.clone(),
         files: storage.files.clone(),
@@ -137,6 +135,13 @@ pub(crate) async fn start_node(
     joining.start(&task_groups.services);
     let archive_flush = backups.shutdown_flush();
     let application = workflows::start(&startup, &control_plane, &storage).await?;
+    // The health checks start below, so the node is not ready before it has converted its old data.
+    storage.schema = migrations::start(
+        &application.workdirs,
+        &storage.store,
+        &storage.schema,
+        &task_groups.services,
+    );
     let components = Components {
         control_plane,
         storage,
