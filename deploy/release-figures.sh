@@ -3,7 +3,7 @@
 : "${repository:?}"
 
 previous_version=0.5.0
-previous_commit=f97da21a
+previous_commit=0f16ba14
 # The previous release's measurements. Its CPU times come from another machine, so they are only a rough comparison.
 previous_program_megabytes=88
 previous_up_seconds=1545

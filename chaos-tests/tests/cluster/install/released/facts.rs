@@ -21,6 +21,8 @@ pub(super) struct Facts {
     objects: BTreeMap<String, Vec<Value>>,
     /// The Consul session that holds a lock. Releases before 5 have none.
     pub(super) session: Option<String>,
+    /// The Consul token of an application. Releases before 6 have none.
+    pub(super) app_token: Option<String>,
 }
 
 impl Facts {

@@ -6,6 +6,7 @@ mod release_2;
 mod release_3;
 mod release_4;
 mod release_5;
+mod release_6;
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ pub(super) use self::facts::contains;
 const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// PostgreSQL 15 wrote the archives.
-fn can_open_releases() -> bool {
+pub(super) fn can_open_releases() -> bool {
     require(Capability::File("/usr/lib/postgresql/15".as_ref()))
 }
 

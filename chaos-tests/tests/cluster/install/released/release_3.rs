@@ -50,7 +50,7 @@ async fn its_backup_is_restored_on_a_new_machine() {
 }
 
 /// Makes a release's recorded backups the target of node 1, and wipes that node. Returns the target's directory.
-pub(super) async fn wipe_and_use_recorded_backups(test: &TestCluster, release: u8) -> PathBuf {
+async fn wipe_and_use_recorded_backups(test: &TestCluster, release: u8) -> PathBuf {
     let archive = package_dir().join(format!("released/{release}/cluster.tar.xz"));
     let mut tar = std::process::Command::new("tar");
     tar.arg("-xf")
@@ -84,6 +84,17 @@ pub(super) async fn restore_recorded_backup(release: u8) {
     });
     assert_eq!(work.await["held"], true);
     assert_eq!(read_target_file(), target_file, "the target changed before the claim");
+    // A backup of release 3 brings the directories back in the manifest.
+    let manifest_copy = test
+        .cluster
+        .node(1)
+        .data_dir
+        .join("resources/workdirs/default_tenant/child");
+    test.wait_for_stored_file(1, "child", "plugins/script/stäte file").await;
+    wait_for("the deletion of the manifest's copy", super::TIMEOUT, || async {
+        (!manifest_copy.exists()).then_some(())
+    })
+    .await;
     run(&["backup", "claim"]);
     assert_eq!(run(&["backup", "create"])["has_keys"], true);
     assert_eq!(run(&["backup", "verify"])["keys_verified"], true);

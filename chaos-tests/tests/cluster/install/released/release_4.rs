@@ -6,8 +6,7 @@ use conclave_types::CLUSTER_VERSION;
 use serde_json::json;
 
 use super::facts::open_and_check;
-use super::release_3::{check_additions, restore_recorded_backup, wipe_and_use_recorded_backups};
-use crate::faults::backup::{BackupDir, set_section};
+use super::release_3::{check_additions, restore_recorded_backup};
 use crate::install::rollback::wait_for_upgrade;
 
 /// The loopback address in the URL of the stored webhook.
@@ -68,28 +67,4 @@ async fn check_updates_keep_reinstalling(test: &conclave_chaos_tests::TestCluste
         .await;
     let report = doctor_report();
     assert!(report.contains("only with consent"), "{report}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_unfinalized_cluster_refuses_a_backup_with_small_segments() {
-    if !super::can_open_releases() {
-        return;
-    }
-    let backups = BackupDir::new();
-    let test = TestCluster::one_with(backups.config(json!({}))).await;
-    let run = |arguments: &[&str]| test.conclave(1, arguments).unwrap_or_else(|error| test.fail(&error));
-    run(&["backup", "create"]);
-    let sql = "SELECT system_identifier::text FROM pg_control_system()";
-    let system_id = test.database(1).run(sql).await.unwrap().remove(0);
-
-    // The restored node has the cluster version of release 4.
-    wipe_and_use_recorded_backups(&test, 4).await;
-    run(&["backup", "restore"]);
-    let control_file = test.cluster.node(1).data_dir.join("postgres/data/global/pg_control");
-    let before = std::fs::read(&control_file).unwrap();
-    set_section(&test, 1, &backups.section(json!({})));
-    let restore = ["backup", "restore", "--replace-database", "--database", &system_id];
-    let error = test.conclave(1, &restore).unwrap_err();
-    assert!(error.contains("WAL segments of 1 MiB"), "{error}");
-    assert_eq!(std::fs::read(&control_file).unwrap(), before);
 }

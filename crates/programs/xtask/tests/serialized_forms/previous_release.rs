@@ -10,25 +10,21 @@ use crate::comparison::incompatibilities;
 /// The changes that the comparison rejects, although neither release has to read the other's form. Each needs a comment
 /// that says why. Recording a release empties the list.
 const REVIEWED_CHANGES: &[&str] = &[
-    // The console only read these parts of responses, to predict what a workflow deletes.
-    "console::InstanceOutline.state",
-    "console::NodeOutline.host_id",
-    "console::NodeOutline.relationships",
-    "model::DeletionParameters",
-    // The console reads all inputs of an operation from a response, to show their differences.
-    "console::Entity.inputs",
-    "console::ScriptInputs",
-    // They need `Feature::ConsulRestarts`.
-    "cluster-state::ConsulCommand.BeginRestart",
-    "cluster-state::ConsulCommand.EndRestart",
-    // It needs `Feature::DataNodes`.
-    "cluster-state::DatabaseCommand.AddMember",
-    // The command only prints a preview.
-    "drill::PreviewStep.waits_for",
-    // A drill of version 0.5 then measures the virtual IP from its own node only.
-    "drill::RestProbe",
-    // Version 0.5 reads an unknown cause as `other`.
-    "status::OutageCause.virtual_ip",
+    // A worker only sent it for an operation that version 0.3 had started.
+    "workdirs::Action.AdoptLease",
+    // Version 0.6 always sends these fields.
+    "consensus::Inspection.data_nodes",
+    "consensus::Inspection.files_version",
+    "drill::Lease.id",
+    "status::ExecutorDetails.custom_workflows",
+    "status::ExecutorDetails.drained",
+    "status::ManagedPostgres.checksums",
+    // No release sends or stores the removed alias `packet-loss` as this type.
+    "drill::Fault.loss",
+    // This is a part of a report, which the type only reads.
+    "consensus::FileCopy.lost",
+    // Version 0.6 omits the field too, once its own upgrade is finalized.
+    "status::UpgradeStatus.notice",
 ];
 
 #[test]

@@ -194,7 +194,7 @@ async fn migrations_are_judged_by_their_effect_on_the_catalog() {
         CREATE VIEW numbers AS SELECT 1 AS one";
     client.batch_execute(examples).await.unwrap();
     let before = describe(&client).await;
-    let whole_rows = read(&release_dir(5).join("whole_rows.txt"));
+    let whole_rows = read(&release_dir(CLUSTER_VERSION - 1).join("whole_rows.txt"));
     let judge = async |migration: &str| {
         client
             .batch_execute(&format!("BEGIN; {migration}"))
