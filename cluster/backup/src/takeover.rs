@@ -151,10 +151,7 @@ pub(crate) async fn continue_claim(
         "moving the database to a timeline above those of the backup target"
     );
     let skip = Command::Database(DatabaseCommand::SkipTimelines { last });
-    // Until an upgrade is finalized, each election advances by one timeline instead.
-    if state.check_command_version(&skip).is_ok() {
-        options.consensus.propose(skip).await?;
-    }
+    options.consensus.propose(skip).await?;
     let election = DatabaseCommand::Claim {
         epoch: database.last_epoch + 1,
         kind: ChangeKind::Failover,

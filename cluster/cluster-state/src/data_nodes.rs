@@ -7,12 +7,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_types::Feature;
+use conclave_types::CLUSTER_VERSION;
 use serde::{Deserialize, Serialize};
 
 use crate::database::ReplicationConfig;
 use crate::settings::{COPYING_FILES, LEAVING_NODE, REPLACED_NODE};
 use crate::{ClusterState, NodeId, Quorum};
+
+/// The first cluster version in which a new node counts only after it has copied the data.
+pub(crate) const DATA_NODES_SINCE: u32 = 6;
+
+const _: () = assert!(
+    CLUSTER_VERSION == 7,
+    "only version 0.6 needs `DataNodes::predates_version_6`: compare the cluster version instead"
+);
 
 /// The registered nodes, and the changes among them that are in progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -53,7 +61,7 @@ impl Members {
             holders,
             replacements: self.replacements.clone(),
             leaving: self.leaving,
-            has_odd_voters: false,
+            predates_version_6: false,
         }
     }
 }
@@ -69,20 +77,13 @@ pub struct DataNodes {
     pub replacements: BTreeMap<NodeId, NodeId>,
     /// The node whose removal has begun.
     pub leaving: Option<NodeId>,
-    /// Whether the upgrade from version 5 has not been finalized. All nodes then count for files, but only an odd
-    /// number of them votes and acknowledges commits.
-    pub has_odd_voters: bool,
+    /// Whether the cluster version is below 6. Version 0.6 requires this field, and shows only through it that its own
+    /// upgrade has been finalized.
+    #[serde(rename = "has_odd_voters")]
+    pub predates_version_6: bool,
 }
 
 impl DataNodes {
-    pub fn of_version_5(nodes: impl IntoIterator<Item = NodeId>) -> Self {
-        Self {
-            holders: nodes.into_iter().collect(),
-            has_odd_voters: true,
-            ..Self::default()
-        }
-    }
-
     pub fn quorum(&self) -> Quorum {
         Quorum::of(self.holders.len())
     }
@@ -126,11 +127,6 @@ impl DataNodes {
             _ if !self.holders.contains(&node) => None,
             0 => None,
             1 => Some("one node remains, so every write and file will have a single copy".to_owned()),
-            2 if self.has_odd_voters => Some(
-                "two nodes remain, and the primary will acknowledge writes alone until the upgrade is finalized or a \
-                 third node has joined"
-                    .to_owned(),
-            ),
             2 => Some("two nodes remain, so writes will stop if one of them fails".to_owned()),
             _ if tolerated(remaining) == tolerated(remaining + 1) => None,
             _ => Some(format!(
@@ -142,29 +138,25 @@ impl DataNodes {
 }
 
 impl ClusterState {
-    /// Returns the members, or `None` until the upgrade from version 5 is finalized.
-    pub fn members(&self) -> Option<Members> {
-        if !self.supports(Feature::DataNodes) {
-            return None;
-        }
+    pub fn members(&self) -> Members {
         let all: BTreeSet<NodeId> = self.nodes().keys().copied().collect();
         let is_copying = |id: &NodeId| self.setting_or_default(&COPYING_FILES.of(id));
         // No node has the ID zero, which an absent setting gives.
         let if_member = |id: NodeId| all.contains(&id).then_some(id);
         let replacement = |new: &NodeId| Some((*new, if_member(self.setting_or_default(&REPLACED_NODE.of(new)))?));
-        Some(Members {
+        Members {
             copying_files: all.iter().copied().filter(is_copying).collect(),
             replacements: all.iter().filter_map(replacement).collect(),
             leaving: if_member(self.setting_or_default(&LEAVING_NODE)),
             all,
-        })
+        }
     }
 
     /// Returns the nodes that count for commits, files, promotions and readiness.
     pub fn data_nodes(&self) -> DataNodes {
-        match self.members() {
-            Some(members) => members.data_nodes(self.database().replication_config.as_ref()),
-            None => DataNodes::of_version_5(self.nodes().keys().copied()),
+        DataNodes {
+            predates_version_6: self.cluster_version() < DATA_NODES_SINCE,
+            ..self.members().data_nodes(self.database().replication_config.as_ref())
         }
     }
 }

@@ -274,17 +274,12 @@ impl<T: Serialize> Setting<T> {
         }
     }
 
-    /// Returns the command that stores a value unless the setting has changed since `state`. Below cluster version 5,
-    /// the nodes cannot check that, and the command stores the value unconditionally.
+    /// Returns the command that stores a value unless the setting has changed since `state`.
     pub fn put_if_unchanged(&self, state: &ClusterState, value: &T) -> Command {
-        let swap = Command::SwapSetting {
+        Command::SwapSetting {
             key: self.key.to_string(),
             expected: state.settings().get(self.key()).cloned().unwrap_or_default(),
             value: serde_json::json!(value),
-        };
-        match state.check_command_version(&swap) {
-            Ok(()) => swap,
-            Err(_needs_newer_version) => self.put(value),
         }
     }
 }

@@ -1,10 +1,10 @@
 //! The cluster state and how proposals change it.
 
-use conclave_types::Feature;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::consul::ConsulState;
+use crate::data_nodes::DATA_NODES_SINCE;
 use crate::database::DatabaseState;
 use crate::files::Manifest;
 use crate::settings::{COPYING_FILES, LEAVING_NODE};
@@ -209,7 +209,8 @@ impl ClusterState {
                 }
                 self.tokens.remove(&token);
                 let id = self.add_node(index, node_name, address, ports, at);
-                if self.supports(Feature::DataNodes) {
+                // An old log must lead to the state that its own release reached.
+                if self.cluster_version() >= DATA_NODES_SINCE {
                     self.settings.extend([COPYING_FILES.of(id).entry(&true)]);
                 }
                 Ok(Response::Registered(id))

@@ -1,10 +1,12 @@
 //! One-time tokens that let a node join.
 
-use conclave_types::Feature;
 use serde::{Deserialize, Serialize};
 
 use crate::settings::{JOIN_ATTEMPT, NODE_RETENTION, SettingError};
 use crate::{ClusterState, NodeId, NodeRecord};
+
+/// The first cluster version in which every node has recorded its start.
+const START_RECORDS_SINCE: u32 = 5;
 
 /// The public ID of a join token.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -34,7 +36,7 @@ pub struct JoinAttempt {
 impl ClusterState {
     /// Returns whether a node is known never to have run. Each manager records its retention settings at its start.
     pub fn has_never_started(&self, node: NodeId) -> bool {
-        self.supports(Feature::JoinRecords) && !self.settings().contains_key(NODE_RETENTION.of(node).key())
+        self.cluster_version() >= START_RECORDS_SINCE && !self.settings().contains_key(NODE_RETENTION.of(node).key())
     }
 
     /// Returns the node that an earlier attempt with this signing request has registered, if it may still retry.

@@ -2,18 +2,24 @@
 //!
 //! It follows the oldest node. Until it rises, a newer node writes only what that one can read, so it can go back.
 
-use conclave_types::Feature;
+use conclave_types::{Feature, PREVIOUS_CLUSTER_VERSION};
 use serde_json::Value;
 
 use crate::settings::{CLUSTER_VERSION, NODE_VERSION, UPGRADE_HELD};
-use crate::{ClusterState, NodeId, Quorum};
+use crate::{ClusterState, NodeId};
 
-/// The version of a cluster that releases 1 to 3 have created. They store none, and no node can go back to them.
+/// The version of a cluster that releases 1 to 3 have created. They store none.
 pub const UNVERSIONED: u32 = 3;
 
 impl ClusterState {
     pub fn cluster_version(&self) -> u32 {
         self.setting_or_default(&CLUSTER_VERSION).max(UNVERSIONED)
+    }
+
+    /// Returns whether this build has started on the data of a release before the previous one, and the upgrade is not
+    /// finalized yet. No other release may run in such a cluster.
+    pub fn skips_a_release(&self) -> bool {
+        self.facts().is_some() && self.cluster_version() < PREVIOUS_CLUSTER_VERSION
     }
 
     /// Returns whether the upgrade that introduced a feature has been finalized.
@@ -36,7 +42,7 @@ impl ClusterState {
     /// Returns whether an upgrade has begun that the nodes can still undo.
     pub fn can_roll_back(&self) -> bool {
         let version = self.cluster_version();
-        version > UNVERSIONED && self.nodes().keys().any(|node| self.node_version(*node) > version)
+        !self.skips_a_release() && self.nodes().keys().any(|node| self.node_version(*node) > version)
     }
 
     /// Returns the version to which the cluster may be finalized now. An operator may be installing the previous
@@ -45,21 +51,6 @@ impl ClusterState {
         let oldest = self.nodes().keys().map(|node| self.node_version(*node)).min()?;
         let are_all_alive = self.nodes().values().all(|node| node.alive);
         (oldest > self.cluster_version() && are_all_alive && !self.is_upgrade_held()).then_some(oldest)
-    }
-
-    /// Returns what finalizing the current upgrade would change about the nodes that writes need, if anything.
-    pub fn finalization_notice(&self) -> Option<&'static str> {
-        let is_upgraded = |node: &NodeId| Feature::DataNodes.is_enabled_in(self.node_version(*node));
-        if self.supports(Feature::DataNodes) || !self.nodes().keys().any(is_upgraded) {
-            return None;
-        }
-        match self.nodes().len() {
-            2 => Some("both nodes store every write, and writes stop if either of them fails"),
-            size if Quorum::of(size).has_free_seat() => {
-                Some("every node votes, and each write needs one more copy; as many nodes can fail as before")
-            }
-            _ => None,
-        }
     }
 
     /// Returns whether a write would change the cluster version without being allowed to. A hold or a rollback may have
@@ -116,57 +107,48 @@ mod tests {
     #[test]
     fn a_finalization_has_no_effect_after_anything_that_forbids_it() {
         let node = NodeId(2);
+        let [old, new] = [PREVIOUS_CLUSTER_VERSION, PREVIOUS_CLUSTER_VERSION + 1];
         let obstacles = [
             (UPGRADE_HELD.put(&true), UPGRADE_HELD.clear()),
-            (NODE_VERSION.of(node).put(&4), NODE_VERSION.of(node).put(&5)),
+            (NODE_VERSION.of(node).put(&old), NODE_VERSION.of(node).put(&new)),
             (
                 Command::DeclareNode { node, alive: false },
                 Command::DeclareNode { node, alive: true },
             ),
         ];
         for (obstacle, remedy) in obstacles {
-            let mut cluster = Cluster::new(Some(4));
+            let mut cluster = Cluster::new(Some(old));
             assert!(!cluster.0.can_roll_back());
-            cluster.report(1, 5);
-            assert_eq!(cluster.finalize(5), 4, "one node is not upgraded");
-            cluster.report(2, 5);
+            cluster.report(1, new);
+            assert_eq!(cluster.finalize(new), old, "one node is not upgraded");
+            cluster.report(2, new);
             cluster.apply(obstacle);
-            assert_eq!(cluster.finalize(5), 4);
+            assert_eq!(cluster.finalize(new), old);
             assert!(cluster.0.can_roll_back());
             cluster.apply(remedy);
-            assert_eq!(cluster.finalize(6), 4);
-            assert_eq!(cluster.finalize(5), 5);
-            assert_eq!(cluster.finalize(4), 5, "the version never falls");
+            assert_eq!(cluster.finalize(new + 1), old);
+            assert_eq!(cluster.finalize(new), new);
+            assert_eq!(cluster.finalize(old), new, "the version never falls");
             assert!(!cluster.0.can_roll_back());
         }
     }
 
     #[test]
-    fn two_nodes_get_a_notice_before_both_of_them_count() {
-        let mut cluster = Cluster::new(Some(5));
-        assert_eq!(cluster.0.finalization_notice(), None);
-        cluster.report(1, 6);
-        cluster.report(2, 6);
-        assert!(cluster.0.finalization_notice().unwrap().contains("writes stop"));
-        assert_eq!(cluster.finalize(6), 6);
-        assert_eq!(cluster.0.finalization_notice(), None);
+    fn an_upgrade_that_skips_a_release_has_no_rollback() {
+        let new = PREVIOUS_CLUSTER_VERSION + 1;
+        for old in [None, Some(PREVIOUS_CLUSTER_VERSION - 1)] {
+            let mut cluster = Cluster::new(old);
+            cluster.report(1, new);
+            assert!(cluster.0.skips_a_release() && !cluster.0.can_roll_back());
+            assert_eq!(cluster.0.version_to_finalize(), None);
+            cluster.report(2, new);
+            assert_eq!(cluster.finalize(new), new);
+            assert!(!cluster.0.skips_a_release());
+        }
     }
 
     #[test]
-    fn an_upgrade_can_skip_a_version() {
-        let mut cluster = Cluster::new(None);
-        cluster.report(1, 5);
-        cluster.report(2, 5);
-        assert_eq!(cluster.finalize(5), 5);
-    }
-
-    #[test]
-    fn no_node_can_go_back_to_a_release_without_versions() {
-        let mut cluster = Cluster::new(None);
-        cluster.report(1, 4);
-        assert!(!cluster.0.can_roll_back());
-        assert_eq!(cluster.0.version_to_finalize(), None);
-        cluster.report(2, 4);
-        assert_eq!(cluster.finalize(4), 4);
+    fn a_node_without_state_skips_no_release() {
+        assert!(!ClusterState::default().skips_a_release());
     }
 }

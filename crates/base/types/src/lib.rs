@@ -21,7 +21,7 @@ pub use credential::Credential;
 pub use cron::{CronSchedule, CronSeconds, InvalidCron};
 pub use event::{EventKind, EventRecord};
 pub use execution::{ExecutionStatus, UnknownExecutionStatus};
-pub use feature::{CLUSTER_VERSION, Feature};
+pub use feature::{CLUSTER_VERSION, Feature, PREVIOUS_CLUSTER_VERSION};
 pub use ids::{ExecutionId, GraphId, OperationId};
 pub use install_token::InstallToken;
 pub use operation::{OperationState, UnknownOperationState};
