@@ -232,7 +232,7 @@ suite_machines() {
 }
 
 suite_rollback() {
-    need_release 5 f97da21a
+    need_release 6 0f16ba14
     long_tests '^install::previous_release::'
 }
 
@@ -240,9 +240,8 @@ suite_upgrades() {
     suite_rollback
     need_release 1 3c1813c
     need_release 2 45018a3
-    need_release 3 776fbdeb
-    need_release 4 6fc64337
-    long_tests '^install::upgrades::release_'
+    need_release 5 f97da21a
+    long_tests '^install::(upgrades|older_releases)::release_'
     export CONCLAVE_NEWER_POSTGRES=${CONCLAVE_NEWER_POSTGRES-$(find_newer postgresql 17 bin)}
     if [ -n "$CONCLAVE_NEWER_POSTGRES" ]; then
         long_tests '^install::upgrades::the_database'

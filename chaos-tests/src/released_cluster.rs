@@ -5,14 +5,14 @@ use std::process::Command;
 
 use conclave_localcluster::{ClusterSpec, Layout, LocalCluster};
 
-use crate::cluster::accessible_tempdir;
+use crate::cluster::{Nodes, accessible_tempdir};
 use crate::{AddressLock, Quiet, TestCluster, program};
 
 /// The directory in which the archived clusters ran. The paths of their backups are below it.
 const RECORDED_DIR: &str = "/var/lib/conclave/released";
 
 impl TestCluster {
-    /// Starts three nodes from an archive of a `conclave-local` cluster directory, with additional configuration keys.
+    /// Starts three nodes from an archive of a `conclave local` cluster directory, with additional configuration keys.
     ///
     /// # Panics
     /// If the archive cannot be unpacked or the nodes do not start.
@@ -27,37 +27,28 @@ impl TestCluster {
             config,
         };
         unpack(archive, &spec.dir);
-        for number in 1..=spec.nodes {
-            relocate_node(&Layout::new(&spec.dir), number);
-        }
         let started = LocalCluster::up(&spec, &Quiet).await;
         Self::adopt_and_wait(started, dir, Vec::new(), addresses).await
     }
 
-    /// Starts minimal nodes in a new cluster that has an earlier cluster version, and whose upgrade is held.
+    /// Like [`Self::from_archive`], but starts no node.
     ///
     /// # Panics
-    /// If the nodes do not start.
-    pub async fn held_at_version(nodes: u8, version: u32) -> Self {
+    /// If the archive cannot be unpacked.
+    pub async fn stopped_from_archive(archive: &Path) -> Self {
         let addresses = AddressLock::wait().await;
         conclave_net::install_crypto_provider();
         let dir = accessible_tempdir();
-        let spec = ClusterSpec {
-            nodes,
-            dir: dir.path().join("cluster"),
-            program: program(),
-            config: crate::database_only(),
-        };
-        let created = LocalCluster::init(&spec, conclave_localcluster::FIRST_ADDRESS, &[], &Quiet).await;
-        let data_dir = created.expect("failed to create the cluster").node(1).data_dir;
-        let file = data_dir.join("identity/founding.json");
-        let text = std::fs::read(&file).expect("failed to read the first command");
-        let mut command: serde_json::Value = serde_json::from_slice(&text).expect("the first command is JSON");
-        command["Found"]["settings"]["version.cluster"] = version.into();
-        command["Found"]["settings"]["version.held"] = true.into();
-        std::fs::write(&file, command.to_string()).expect("failed to write the first command");
-        let started = LocalCluster::up(&spec, &Quiet).await;
-        Self::adopt_and_wait(started, dir, Vec::new(), addresses).await
+        let cluster_dir = dir.path().join("cluster");
+        unpack(archive, &cluster_dir);
+        let layout = Layout::new(&cluster_dir);
+        let text = std::fs::read(layout.metadata_file()).expect("failed to read the cluster's description");
+        let mut metadata: serde_json::Value = serde_json::from_slice(&text).expect("the description is JSON");
+        metadata["program"] = serde_json::json!(program());
+        std::fs::write(layout.metadata_file(), metadata.to_string()).expect("failed to write the description");
+        let cluster = LocalCluster::load(&cluster_dir).expect("failed to load the cluster");
+        let disks = Vec::new();
+        Self::new(cluster, Nodes::Own { disks, addresses }, dir)
     }
 }
 
@@ -74,6 +65,9 @@ fn unpack(archive: &Path, dir: &Path) {
         .expect("tar is installed");
     let stderr = String::from_utf8_lossy(&unpacking.stderr);
     assert!(unpacking.status.success(), "{}: {stderr}", archive.display());
+    for number in 1..=3 {
+        relocate_node(&Layout::new(dir), number);
+    }
 }
 
 /// Updates a node's configuration with its new directories and the PostgreSQL version that wrote the data.

@@ -11,7 +11,6 @@ use conclave_cluster_state::{
 use conclave_net::{JoinSecret, sha256_hex};
 use conclave_proto::consensus::{JoinRequest, JoinResponse};
 use conclave_runtime::{Retry, clock};
-use conclave_types::Feature;
 use tonic::Status;
 
 use crate::key_generations::NodeCertificates;
@@ -50,7 +49,13 @@ impl Service {
             checked.map_err(|rejection| unauthenticated(&rejection))?;
         }
         let version = state.cluster_version();
-        if request.max_cluster_version.max(conclave_cluster_state::UNVERSIONED) < version {
+        if state.skips_a_release() {
+            return Err(Status::failed_precondition(
+                "the upgrade from an older release is not finalized: start this release on every node, or remove the \
+                 nodes that are lost, and run `conclave cluster upgrade finalize`",
+            ));
+        }
+        if request.max_cluster_version < version {
             return Err(Status::failed_precondition(format!(
                 "the cluster has version {version}, which this release does not support: install the release that the \
                  other nodes run"
@@ -78,9 +83,7 @@ impl Service {
         if let Some(conflict) = conflict(staying, &request.node_name, &request.address, peer_port) {
             return Err(Status::already_exists(conflict));
         }
-        if state.supports(Feature::JoinRecords)
-            && let Some(stored) = state.tokens().get(&id)
-        {
+        if let Some(stored) = state.tokens().get(&id) {
             let attempt = JoinAttempt {
                 token_id: id.clone(),
                 request_hash,

@@ -5,18 +5,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use conclave_cluster_state::configuration::StoredConfiguration;
-use conclave_cluster_state::{Command, NodePorts, Proposal, RequestId, codec};
+use conclave_cluster_state::settings::CLUSTER_VERSION;
+use conclave_cluster_state::{Command, NodeId, NodePorts, Proposal, RequestId, codec};
 use conclave_net::{
-    CaBundle, CertificateAuthority, ClusterKey, Credentials, JoinSecret, MemberKeys, NodeIdentity, join_channel,
-    new_key_and_request,
+    CaBundle, CertificateAuthority, ClusterKey, Credentials, JoinSecret, MemberKeys, NodeIdentity, PeerConnector,
+    join_channel, new_key_and_request,
 };
 use conclave_proto::consensus::JoinRequest;
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_runtime::clock;
 use conclave_types::Credential;
 
-use crate::ConsensusError;
 use crate::join_key::JoinKey;
+use crate::{AdminClient, ConsensusError, older_release};
 
 /// ID of the node that bootstraps the cluster.
 const FIRST_NODE_ID: u64 = 1;
@@ -31,7 +32,7 @@ pub struct BootstrapOptions {
     pub node_name: String,
     pub address: String,
     pub ports: NodePorts,
-    /// Initial cluster settings.
+    /// Initial cluster settings. The cluster version is this build's, unless they have another one.
     pub settings: BTreeMap<String, serde_json::Value>,
 }
 
@@ -94,6 +95,8 @@ pub fn bootstrap_cluster_with_key(
         &options.node_name,
         &options.address,
     )?;
+    let mut settings = BTreeMap::from([CLUSTER_VERSION.entry(&conclave_types::CLUSTER_VERSION)]);
+    settings.extend(options.settings.clone());
     let command = Command::Bootstrap {
         cluster_id: cluster_id.clone(),
         ca_certificate: authority.certificate_pem().to_owned(),
@@ -101,7 +104,7 @@ pub fn bootstrap_cluster_with_key(
         node_name: options.node_name.clone(),
         address: options.address.clone(),
         ports: options.ports.clone(),
-        settings: options.settings.clone(),
+        settings,
     };
     let dir = identity_dir(&options.data_dir);
     std::fs::create_dir_all(&dir).map_err(ConsensusError::storage("create the identity directory"))?;
@@ -190,24 +193,40 @@ pub async fn join_with_configuration(
         cluster_key,
         addresses: conclave_net::AddressBook::default(),
     };
+    leave_older_cluster(&identity, &options.peer).await?;
     identity.store(&identity_dir(&options.data_dir))?;
     JoinKey::remove(&options.data_dir);
-    if let Some(old) = options.replaces.as_ref().filter(|_| !response.is_replacing) {
-        return Err(ConsensusError::Setup(format!(
-            "this node has joined, but {} runs a release without --replace: start this node, and run `conclave \
-             cluster remove {old}` when it is healthy",
-            options.peer
-        )));
-    }
-    if response.configuration.is_empty() {
-        return Ok((identity, None));
-    }
     let configuration = serde_json::from_slice(&response.configuration).map_err(|error| {
         ConsensusError::Setup(format!(
             "this node has joined, but cannot decode the cluster settings: {error}"
         ))
     })?;
     Ok((identity, configuration))
+}
+
+/// Undoes a join that an older release has accepted. Such a release does not refuse a newer node, and shows its version
+/// only to members.
+async fn leave_older_cluster(identity: &NodeIdentity, peer: &str) -> Result<(), ConsensusError> {
+    let channel = PeerConnector::new(identity)?.channel_to_any_member(peer)?;
+    match older_release::has_reached_previous_release(channel.clone()).await {
+        Ok(true) => Ok(()),
+        Ok(false) => {
+            let admin = AdminClient::with_channel(identity.clone(), channel);
+            let outcome = match admin.propose(Command::RemoveNode(NodeId(identity.node_id))).await {
+                Ok(_) => "has not joined".to_owned(),
+                Err(error) => format!("cannot run there; remove it with `conclave cluster remove` ({error})"),
+            };
+            Err(ConsensusError::Setup(format!(
+                "an older release of Conclave is running on {peer}, so this node {outcome}: {}",
+                older_release::ADVICE
+            )))
+        }
+        // The join itself may have started an election. The guard asks again when the node runs.
+        Err(error) => {
+            tracing::debug!(%error, "failed to ask for the cluster version after the join");
+            Ok(())
+        }
+    }
 }
 
 /// Serializes to JSON, which is used for human-readable files and a few one-off messages.

@@ -164,6 +164,11 @@ impl Consensus {
         self.guard.unreachable_peers().into_iter().map(NodeId).collect()
     }
 
+    /// Returns the running members that do not count, because their release is too old.
+    pub fn older_members(&self) -> BTreeSet<NodeId> {
+        self.guard.older_members().into_iter().map(NodeId).collect()
+    }
+
     /// Returns the names of the directories in `data_dir` that keep committed entries which the cluster has lost.
     pub fn lost_entry_dirs(&self) -> Vec<String> {
         self.kept_logs.names()
@@ -529,12 +534,16 @@ impl AdminClient {
     /// Fails if the identity is unusable.
     pub fn for_member(identity: NodeIdentity, node: NodeId, address: &str, port: u16) -> Result<Self, ConsensusError> {
         let channel = PeerConnector::new(&identity)?.channel(node.0, address, port)?;
+        Ok(Self::with_channel(identity, channel))
+    }
+
+    pub(crate) fn with_channel(identity: NodeIdentity, channel: Channel) -> Self {
         let proposals = ProposalStream::new(channel.clone(), &Tasks::new("admin client"));
-        Ok(Self {
+        Self {
             channel,
             proposals,
             identity,
-        })
+        }
     }
 
     /// Commits a command through the node.

@@ -101,10 +101,7 @@ fn plan(observed: &Observed) -> Option<Step> {
     if let Some(missing) = observed.registered.difference(&members).next() {
         return Some(Step::AddLearner(*missing));
     }
-    let mut desired = match observed.data_nodes.has_odd_voters {
-        true => odd_voters(observed)?,
-        false => data_node_voters(observed),
-    };
+    let mut desired = data_node_voters(observed);
     let demotes_leader = observed.registered.contains(&observed.leader) && !desired.contains(&observed.leader);
     if demotes_leader {
         let mut successors = desired.intersection(&observed.voters).copied();
@@ -128,27 +125,6 @@ fn data_node_voters(observed: &Observed) -> BTreeSet<u64> {
     let staying: BTreeSet<NodeId> = staying.copied().map(NodeId).collect();
     let voters = observed.data_nodes.voters(&staying, |id| observed.is_ready(id.0));
     voters.into_iter().map(|id| id.0).collect()
-}
-
-/// Returns the voters until the upgrade from version 5 is finalized: live learners that have caught up become voters,
-/// as long as the number of voters stays odd.
-fn odd_voters(observed: &Observed) -> Option<BTreeSet<u64>> {
-    let staying: BTreeSet<u64> = observed.voters.intersection(&observed.registered).copied().collect();
-    let learners = observed.learners.intersection(&observed.registered);
-    let candidates = learners.filter(|id| observed.is_ready(**id));
-    let mut desired: Vec<u64> = staying.iter().chain(candidates).copied().collect();
-    if desired.len().is_multiple_of(2) {
-        // To keep the number odd, the newest node stays a learner, and the leader is never demoted. If a voter has to
-        // be demoted, a dead one is chosen because it cannot vote anyway.
-        let dead = |id: &u64| observed.dead.contains(id) && *id != observed.leader;
-        let dead_voter = desired
-            .iter()
-            .rposition(dead)
-            .filter(|_| staying.len().is_multiple_of(2));
-        let extra = dead_voter.or_else(|| desired.iter().rposition(|id| *id != observed.leader))?;
-        desired.remove(extra);
-    }
-    Some(desired.into_iter().collect())
 }
 
 impl Work for Reconciler {
@@ -303,13 +279,13 @@ impl Reconciler {
 mod tests {
     use super::*;
 
-    /// Describes a cluster whose upgrade from version 5 has not been finalized.
+    /// Describes a cluster in which all registered nodes hold the data.
     fn observed(registered: &[u64], voters: &[u64], learners: &[u64], caught_up: &[u64]) -> Observed {
         let set = |ids: &[u64]| ids.iter().copied().collect();
         Observed {
             registered: set(registered),
             data_nodes: DataNodes {
-                has_odd_voters: true,
+                holders: registered.iter().copied().map(NodeId).collect(),
                 ..DataNodes::default()
             },
             voters: set(voters),
@@ -363,54 +339,30 @@ mod tests {
     }
 
     #[test]
-    fn voters_grow_from_one_to_three_without_two() {
+    fn a_registered_node_becomes_a_learner_and_votes_when_it_has_caught_up() {
         assert_eq!(plan(&observed(&[1, 2], &[1], &[], &[])), Some(Step::AddLearner(2)));
-        assert_eq!(plan(&observed(&[1, 2], &[1], &[2], &[2])), None);
-        assert_eq!(plan(&observed(&[1, 2, 3], &[1], &[2, 3], &[2])), None);
-        assert_eq!(plan(&observed(&[1, 2, 3], &[1], &[2, 3], &[2, 3])), voters(&[1, 2, 3]));
-    }
-
-    #[test]
-    fn fourth_node_stays_learner_until_needed() {
-        assert_eq!(plan(&observed(&[1, 2, 3, 4], &[1, 2, 3], &[4], &[2, 3, 4])), None);
-        assert_eq!(
-            plan(&observed(&[1, 2, 4], &[1, 2, 3], &[4], &[2, 3, 4])),
-            voters(&[1, 2, 4])
-        );
+        assert_eq!(plan(&observed(&[1, 2], &[1], &[2], &[])), None);
+        let fourth = observed(&[1, 2, 3, 4], &[1, 2, 3], &[4], &[2, 3, 4]);
+        assert_eq!(plan(&fourth), voters(&[1, 2, 3, 4]));
     }
 
     #[test]
     fn removed_node_is_demoted_then_dropped() {
-        assert_eq!(plan(&observed(&[1, 2], &[1, 2, 3], &[], &[2, 3])), voters(&[1]));
-        let step = plan(&observed(&[1, 2], &[1], &[2, 3], &[2]));
-        assert_eq!(step, Some(Step::Forget(BTreeSet::from([3]))));
+        assert_eq!(plan(&observed(&[1, 2], &[1, 2, 3], &[], &[2, 3])), voters(&[1, 2]));
+        let demoted = observed(&[1, 2], &[1, 2], &[3], &[2]);
+        assert_eq!(plan(&demoted), Some(Step::Forget(BTreeSet::from([3]))));
         let not_notified = Observed {
             notified: BTreeSet::new(),
-            ..observed(&[1, 2], &[1], &[2, 3], &[2])
+            ..demoted
         };
         assert_eq!(plan(&not_notified), None, "the node must learn of its removal first");
     }
 
     #[test]
-    fn dead_voter_is_demoted_first() {
-        let lost = |registered: &[u64], learners: &[u64]| Observed {
-            dead: BTreeSet::from([2]),
-            ..observed(registered, &[1, 2, 3, 4, 5], learners, &[3, 4])
-        };
-        assert_eq!(plan(&lost(&[1, 2, 3, 4], &[])), voters(&[1, 3, 4]));
-        // A restarting node is not a reason to change the voters.
-        let restarting = Observed {
-            dead: BTreeSet::from([2]),
-            ..observed(&[1, 2, 3, 4], &[1, 2, 3], &[4], &[3, 4])
-        };
-        assert_eq!(plan(&restarting), None);
-    }
-
-    #[test]
     fn learner_that_died_after_catching_up_is_not_promoted() {
         let died = Observed {
-            dead: BTreeSet::from([2]),
-            ..observed(&[1, 2, 3], &[1], &[2, 3], &[2, 3])
+            dead: BTreeSet::from([3]),
+            ..observed(&[1, 2, 3], &[1, 2], &[3], &[2, 3])
         };
         assert_eq!(plan(&died), None);
     }

@@ -39,9 +39,8 @@ pub struct Inspection {
     pub voters: Option<Vec<NodeId>>,
     /// The nodes, sorted by ID.
     pub nodes: Vec<NodeRecord>,
-    /// The nodes that hold the data. Release 0.5 does not report them.
-    #[serde(default)]
-    pub data_nodes: Option<DataNodes>,
+    /// The nodes that hold the data.
+    pub data_nodes: DataNodes,
     /// The last node that had to stop counting before its removal.
     #[serde(default)]
     pub last_leaving: Option<NodeId>,
@@ -49,8 +48,8 @@ pub struct Inspection {
     pub tokens: BTreeMap<String, jiff::Timestamp>,
     /// The PostgreSQL replication configuration, the change in progress and the history.
     pub database: DatabaseState,
-    /// The version of the file manifest. Release 0.4 does not report it.
-    pub files_version: Option<u64>,
+    /// The version of the file manifest.
+    pub files_version: u64,
     /// Number of certificate rotations requested so far.
     pub certificate_generation: u64,
     /// ID of the CA that can take over signing client-facing certificates, if there is one.
@@ -104,7 +103,7 @@ impl Inspection {
             leader: raft.leader,
             voters: consensus.voters().map(|voters| voters.into_iter().collect()),
             nodes: state.nodes().values().cloned().collect(),
-            data_nodes: Some(state.data_nodes()),
+            data_nodes: state.data_nodes(),
             last_leaving: state.setting(&LEAVING_NODE).ok().flatten(),
             tokens: state
                 .tokens()
@@ -112,7 +111,7 @@ impl Inspection {
                 .map(|token| (token.id.0.clone(), token.expires_at))
                 .collect(),
             database: state.database().clone(),
-            files_version: Some(state.files().version()),
+            files_version: state.files().version(),
             certificate_generation: state.certificate_generation(),
             next_authority: next_authority(state),
             agent_addresses: state
@@ -138,14 +137,6 @@ impl Inspection {
                 .filter(|id| crate::is_drained(state, *id))
                 .collect(),
         }
-    }
-
-    /// Returns the nodes that hold the data.
-    pub fn data_nodes(&self) -> DataNodes {
-        let nodes = self.nodes.iter().map(|node| node.id);
-        self.data_nodes
-            .clone()
-            .unwrap_or_else(|| DataNodes::of_version_5(nodes))
     }
 
     /// Returns the node with the given name.

@@ -6,19 +6,16 @@ use std::sync::Arc;
 
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_proto::consensus::raft_client::RaftClient;
-use conclave_proto::consensus::{
-    AttendRequest, ConfirmLossRequest, Frame, ProbeRequest, ProbeResponse, ReadIndexRequest,
-};
+use conclave_proto::consensus::{AttendRequest, ConfirmLossRequest, ProbeRequest, ProbeResponse, ReadIndexRequest};
 use conclave_runtime::{FailureTimeout, Tasks};
-use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 
-use crate::encoding::{EncodedProposal, pack, unpack};
+use crate::encoding::EncodedProposal;
 use crate::network::{ChannelCache, TrafficClass};
 use crate::proposal_stream::ProposalStream;
 use crate::rpc::{CALL_TIMEOUT, PeerError, ProposeOutcome};
-use crate::types::{Group, LogId, Vote};
+use crate::types::{LogId, Vote};
 use crate::wire::{log_id_to_proto, vote_to_proto};
 
 /// A member's ID and its `host:port` address.
@@ -80,19 +77,15 @@ impl GrpcPeers {
     }
 }
 
-/// Fetches the position of a node of release 0.4. It rejects a pre-vote for term 0 with its term and its last entry.
-async fn probe_with_pre_vote(mut client: RaftClient<Channel>) -> Result<ProbeResponse, PeerError> {
-    let invalid = |error: io::Error| PeerError::InvalidResponse(error.to_string());
-    let request = VoteRequest::<Group>::new(Vote::new(0, 0), None);
-    let body = pack(&request).map_err(invalid)?.into();
-    let frame = client.pre_vote(Frame { body }).await?.into_inner();
-    let response: VoteResponse<Group> = unpack(&frame.body).map_err(invalid)?;
-    Ok(ProbeResponse {
-        term: response.vote.leader_id.term,
-        last: response.last_log_id.map(log_id_to_proto),
-        is_admitted: true,
-        ..ProbeResponse::default()
-    })
+/// Sends a probe with this build's version.
+pub(crate) async fn send_probe(channel: Channel, request: ProbeRequest) -> Result<ProbeResponse, PeerError> {
+    let request = ProbeRequest {
+        max_cluster_version: conclave_types::CLUSTER_VERSION,
+        ..request
+    };
+    let mut client = RaftClient::new(channel);
+    let response = tokio::time::timeout(CALL_TIMEOUT.get(), client.probe(request)).await;
+    Ok(response.map_err(|_| PeerError::ResponseTimeout)??.into_inner())
 }
 
 #[async_trait::async_trait]
@@ -118,16 +111,7 @@ impl Peers for GrpcPeers {
 
     async fn probe(&self, peer: &Peer, request: ProbeRequest) -> Result<ProbeResponse, PeerError> {
         let channel = self.channels.get(peer.id, &peer.address, TrafficClass::Probe);
-        let mut client = RaftClient::new(channel.map_err(|error| PeerError::Channel(Arc::new(error)))?);
-        let probing = async move {
-            match client.probe(request).await {
-                Ok(response) => Ok(response.into_inner()),
-                Err(status) if status.code() == tonic::Code::Unimplemented => probe_with_pre_vote(client).await,
-                Err(status) => Err(status.into()),
-            }
-        };
-        let response = tokio::time::timeout(CALL_TIMEOUT.get(), probing).await;
-        response.map_err(|_| PeerError::ResponseTimeout)?
+        send_probe(channel.map_err(|error| PeerError::Channel(Arc::new(error)))?, request).await
     }
 
     async fn wait_for_disconnect(&self, peer: &Peer) {

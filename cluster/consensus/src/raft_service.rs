@@ -50,7 +50,7 @@ impl RaftService for Service {
     type AttendStream = BoxStream<'static, Result<Frame, Status>>;
 
     async fn append(&self, request: Rpc<AppendRequest>) -> Result<RpcResponse<AppendResponse>, Status> {
-        let process = ProcessHeader::read(&request);
+        let process = ProcessHeader::read(&request)?;
         let request = append_from_proto(request.into_inner()).map_err(internal)?;
         self.member.consensus.guard.check_append(&request, process)?;
         let result = self.member.raft.append_entries(request).await.map_err(internal)?;
@@ -64,7 +64,7 @@ impl RaftService for Service {
         &self,
         request: Rpc<Streaming<AppendRequest>>,
     ) -> Result<RpcResponse<Self::AppendStreamStream>, Status> {
-        let process = ProcessHeader::read(&request);
+        let process = ProcessHeader::read(&request)?;
         let guard = self.member.consensus.guard.clone();
         guard.check_leader(sender(&request)?, process)?;
         // A transport or decoding error ends the stream. Requests read before the error still get responses.
@@ -104,21 +104,21 @@ impl RaftService for Service {
     }
 
     async fn vote(&self, request: Rpc<Frame>) -> Result<RpcResponse<Frame>, Status> {
-        let process = ProcessHeader::read(&request);
+        let process = ProcessHeader::read(&request)?;
         let message = unpack(&request.into_inner().body).map_err(internal)?;
         let request = self.member.consensus.guard.accept_vote(message, process)?;
         frame(&self.member.raft.vote(request).await.map_err(internal)?)
     }
 
     async fn pre_vote(&self, request: Rpc<Frame>) -> Result<RpcResponse<Frame>, Status> {
-        let process = ProcessHeader::read(&request);
+        let process = ProcessHeader::read(&request)?;
         let message = unpack(&request.into_inner().body).map_err(internal)?;
         let request = self.member.consensus.guard.accept_vote(message, process)?;
         frame(&self.member.raft.pre_vote(request).await.map_err(internal)?)
     }
 
     async fn transfer_leader(&self, request: Rpc<Frame>) -> Result<RpcResponse<Frame>, Status> {
-        let process = ProcessHeader::read(&request);
+        let process = ProcessHeader::read(&request)?;
         self.member.consensus.guard.check_leader(sender(&request)?, process)?;
         let body = unpack(&request.into_inner().body).map_err(internal)?;
         frame(&self.member.raft.handle_transfer_leader(body).await.map_err(internal)?)
@@ -130,7 +130,7 @@ impl RaftService for Service {
         fields(vote = tracing::field::Empty, last_index = tracing::field::Empty)
     )]
     async fn install_snapshot(&self, request: Rpc<Streaming<Frame>>) -> Result<RpcResponse<Frame>, Status> {
-        let process = ProcessHeader::read(&request);
+        let process = ProcessHeader::read(&request)?;
         let mut frames = request.into_inner();
         let head = frames
             .message()
@@ -176,7 +176,7 @@ impl RaftService for Service {
 
     async fn probe(&self, request: Rpc<ProbeRequest>) -> Result<RpcResponse<ProbeResponse>, Status> {
         let node = sender(&request)?;
-        let response = self.member.consensus.handle_probe(node, request.into_inner()).await;
+        let response = self.member.consensus.handle_probe(node, request.into_inner()).await?;
         Ok(RpcResponse::new(response))
     }
 

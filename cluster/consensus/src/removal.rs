@@ -74,14 +74,13 @@ impl Connection<'_> {
         if !current.nodes.iter().any(|node| node.id == leaving) {
             return Err(Rejection::UnknownNode(leaving).into());
         }
-        let newest_seen = reports.values().filter_map(|report| Some(report.files()?.seen)).max();
         Ok(RemovalFacts {
             leaving,
-            data_nodes: current.data_nodes(),
+            data_nodes: current.data_nodes,
             nodes: current.nodes,
             voters: current.voters,
             replication: current.database.replication_config,
-            files_version: before.files_version.or(newest_seen).unwrap_or_default(),
+            files_version: before.files_version,
             reports,
             file_checks: BTreeMap::new(),
         })
@@ -196,7 +195,7 @@ impl Connection<'_> {
         timeout: Duration,
     ) -> Result<LocalData, ConsensusError> {
         // The operator has been told what this removal does to the nodes that count now.
-        let announced = self.inspect().await?.data_nodes().holders;
+        let announced = self.inspect().await?.data_nodes.holders;
         let decide = |facts: &RemovalFacts| {
             let holders = &facts.data_nodes.holders;
             let other_loss = announced.difference(holders).find(|id| **id != node.id);
@@ -232,7 +231,7 @@ impl Connection<'_> {
     /// Makes a node stop counting, and waits until it neither votes nor acknowledges commits.
     async fn step_aside(self, node: &NodeRecord) -> Result<(), ConsensusError> {
         let inspection = self.inspect().await?;
-        if inspection.data_nodes().leaving.is_some_and(|other| other != node.id) {
+        if inspection.data_nodes.leaving.is_some_and(|other| other != node.id) {
             return Err(refusal(node, &Objection::MembershipChange));
         }
         let previous = inspection.last_leaving;
@@ -259,21 +258,11 @@ impl Connection<'_> {
         evidence: &str,
         members: Vec<NodeId>,
     ) -> Result<(), ConsensusError> {
-        // A manager of version 0.4 reports no version of its files, and cannot decode the conditional command.
-        let is_upgraded = self.inspect().await?.files_version.is_some();
         // The record comes first, because a node that has removed itself cannot commit anything.
         let action = format!("{requester} is removing {} from the cluster", node.name);
         let step = IrreversibleStep::new(StepKind::NodeRemoved, &node.name, &action, evidence);
         self.propose(step.command()).await?;
-        if !is_upgraded {
-            return self.propose(Command::RemoveNode(node.id)).await;
-        }
-        match self.propose(Command::RemoveNodeAmong { node: node.id, members }).await {
-            Err(ConsensusError::Rejected(Rejection::NeedsClusterVersion { .. })) => {
-                self.propose(Command::RemoveNode(node.id)).await
-            }
-            result => result,
-        }
+        self.propose(Command::RemoveNodeAmong { node: node.id, members }).await
     }
 }
 
@@ -281,7 +270,7 @@ impl Inspection {
     /// Returns whether a node neither holds the data nor votes, and no change could make it do so again.
     fn has_stopped_counting(&self, node: NodeId) -> bool {
         let has_no_vote = self.voters.as_ref().is_some_and(|voters| !voters.contains(&node));
-        has_no_vote && !self.data_nodes().holders.contains(&node) && self.database.change.is_none()
+        has_no_vote && !self.data_nodes.holders.contains(&node) && self.database.change.is_none()
     }
 }
 

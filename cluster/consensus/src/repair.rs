@@ -49,11 +49,15 @@ pub(crate) async fn maintain_members_file(consensus: Consensus, data_dir: PathBu
     }
 }
 
-/// Returns the addresses of the members that this node last knew, by ID. There are none before its first start.
-pub fn known_members(data_dir: &Path, identity: &NodeIdentity) -> BTreeMap<u64, String> {
+/// Returns the members that this node last knew. There are none before its first start.
+pub(crate) fn stored_members(data_dir: &Path) -> Members {
     let text = std::fs::read(data_dir.join(MEMBERS_FILE)).unwrap_or_default();
-    let members = serde_json::from_slice::<Members>(&text).unwrap_or_default();
-    members
+    serde_json::from_slice(&text).unwrap_or_default()
+}
+
+/// Returns the addresses of the members that this node last knew, by ID.
+pub fn known_members(data_dir: &Path, identity: &NodeIdentity) -> BTreeMap<u64, String> {
+    stored_members(data_dir)
         .into_iter()
         .map(|(id, (host, _))| (id, identity.addresses.current(id, &host)))
         .collect()

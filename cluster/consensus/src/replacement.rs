@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use conclave_cluster_state::{ClusterState, NodeId, NodeRecord};
 use conclave_runtime::FailureTimeout;
-use conclave_types::Feature;
 use tonic::Status;
 
 use crate::Consensus;
@@ -19,11 +18,6 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the node that a join request wants to replace.
 pub(crate) fn find<'a>(state: &'a ClusterState, name: &str) -> Result<&'a NodeRecord, Status> {
-    if !state.supports(Feature::DataNodes) {
-        return Err(Status::failed_precondition(
-            "--replace needs cluster version 6: finalize the upgrade, or remove the node and join without --replace",
-        ));
-    }
     let Some(old) = state.nodes().values().find(|node| node.name == name) else {
         let names: Vec<&str> = state.nodes().values().map(|node| node.name.as_str()).collect();
         return Err(Status::not_found(format!(

@@ -45,3 +45,10 @@ pub(crate) enum PeerError {
     #[error("{0}")]
     NotConfirmed(String),
 }
+
+impl PeerError {
+    /// Returns whether the peer has responded, and its release lacks the call.
+    pub(crate) fn is_unimplemented(&self) -> bool {
+        matches!(self, Self::Status(status) if status.code() == tonic::Code::Unimplemented)
+    }
+}

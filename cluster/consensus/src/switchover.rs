@@ -21,7 +21,6 @@ const MAX_SWITCHOVER_DELAY: Duration = Duration::from_secs(4);
 /// coordinator gives a running standby to catch up.
 const MAX_REPEATED_WRITE_PAUSE: FailureTimeout = FailureTimeout::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const LEARNER_REASON: &str = "it is a Raft learner, which does not vote; choose a voter from `conclave cluster nodes`";
 
 /// A finished switchover that did not make its target the primary.
 #[derive(Debug, Clone, Copy)]
@@ -60,16 +59,6 @@ impl Attempt {
     }
 }
 
-/// Returns whether `node` is the one learner of an even number of nodes in cluster version 5. Two or more learners are
-/// promoted when they have caught up, so a leadership transfer waits for them.
-fn stays_learner(node: NodeId, members: &[NodeId], voters: Option<&[NodeId]>) -> bool {
-    let Some(voters) = voters else {
-        return false;
-    };
-    let learners: Vec<NodeId> = members.iter().copied().filter(|id| !voters.contains(id)).collect();
-    members.len().is_multiple_of(2) && learners == [node]
-}
-
 impl Inspection {
     /// Returns the best node to take over from `from`: a live voter that is in the commit quorum and may be active. It
     /// prefers a node that is not drained, and then one that is already the primary or the leader.
@@ -102,7 +91,7 @@ impl Inspection {
 
     /// Returns why a node should be neither the primary nor the leader, if it should not.
     pub fn reason_to_avoid(&self, node: NodeId) -> Option<&'static str> {
-        if self.data_nodes().replacement_of(node).is_some() {
+        if self.data_nodes.replacement_of(node).is_some() {
             return Some("it is being replaced");
         }
         self.conditions.get(&node)?.reason_to_avoid()
@@ -127,11 +116,7 @@ impl AdminClient {
     /// [`Self::propose`] and [`Self::transfer_leadership`].
     pub async fn make_active(&self, target: &NodeRecord) -> Result<(), ConsensusError> {
         let inspection = self.inspect().await?;
-        let members: Vec<NodeId> = inspection.nodes.iter().map(|node| node.id).collect();
-        let data_nodes = inspection.data_nodes();
-        let is_learner = data_nodes.has_odd_voters && stays_learner(target.id, &members, inspection.voters.as_deref());
-        let learner_reason = is_learner.then_some(LEARNER_REASON);
-        if let Some(reason) = learner_reason.or(inspection.reason_to_avoid(target.id)) {
+        if let Some(reason) = inspection.reason_to_avoid(target.id) {
             let name = &target.name;
             return Err(ConsensusError::Setup(format!(
                 "cannot make {name} the active node: {reason}"
@@ -243,17 +228,6 @@ mod tests {
             ..ABANDONED_AT_ONCE
         };
         assert!(!late.should_retry());
-    }
-
-    #[test]
-    fn switchover_rejects_a_learner_unless_its_promotion_is_pending() {
-        let nodes = [1, 2, 3, 4].map(NodeId);
-        assert!(stays_learner(NodeId(4), &nodes, Some(&nodes[..3])));
-        assert!(!stays_learner(NodeId(3), &nodes, Some(&nodes[..3])));
-        // The voters are changing, several nodes have just joined, or the learner replaces a removed voter.
-        assert!(!stays_learner(NodeId(4), &nodes, None));
-        assert!(!stays_learner(NodeId(2), &nodes, Some(&nodes[..1])));
-        assert!(!stays_learner(NodeId(4), &nodes[1..], Some(&nodes[..3])));
     }
 
     #[test]

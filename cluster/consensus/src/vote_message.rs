@@ -1,7 +1,7 @@
-//! The request for a vote or a pre-vote, in the form that every release sends.
+//! The request for a vote or a pre-vote, in the form that version 0.6 sends.
 //!
 //! An election that a leader has asked for, a leadership transfer, need not wait for that leader's lease. openraft
-//! names the leader in the request, but version 0.5 understands only a flag. The flag is enough: a transfer's election
+//! names the leader in the request, but version 0.6 understands only a flag. The flag is enough: a transfer's election
 //! is always in the next term, and a term has one leader.
 
 use openraft::raft::VoteRequest;
@@ -48,7 +48,7 @@ mod tests {
     use crate::encoding::{pack, unpack};
     use crate::wire::log_id_from_proto;
 
-    /// Returns the request that node 2 sends in version 0.5 for term 8.
+    /// Returns the request that node 2 sends in version 0.6 for term 8.
     fn released_message(is_transfer: bool) -> Value {
         json!({
             "vote": {"leader_id": {"term": 8, "voted_for": 2}, "committed": false},
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_and_transfers_pass_to_and_from_version_0_5() {
+    fn votes_and_transfers_pass_to_and_from_version_0_6() {
         let leader = Vote::new_committed(7, 1);
         for authorization in [None, Some(leader)] {
             let released = released_message(authorization.is_some());

@@ -288,9 +288,7 @@ impl CoordinatorTask {
         let database = state.database();
         let change_age_ms = self.tracker.change_age_ms(now, database.change.as_ref());
         let nodes = self.tracker.snapshot(now);
-        let Some(members) = state.members() else {
-            return Ok(Round::NotDue);
-        };
+        let members = state.members();
         let view = CoordinatorView {
             me: self.consensus.me(),
             database,

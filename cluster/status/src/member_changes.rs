@@ -12,9 +12,6 @@ pub(crate) fn mark_changing_nodes(
     data_nodes: &DataNodes,
     voters: Option<&BTreeSet<NodeId>>,
 ) {
-    if data_nodes.has_odd_voters {
-        return;
-    }
     let steps: Vec<Option<String>> = status
         .nodes
         .iter()
@@ -93,7 +90,7 @@ pub(crate) fn name_replacement_command(status: &mut ClusterStatus, data_nodes: &
         let successor = data_nodes.replacement_of(node.id).and_then(|id| running.get(&id));
         let action = if let Some(successor) = successor {
             format!("wait: {successor} is replacing it, and removes it when it has copied the data")
-        } else if data_nodes.has_odd_voters || !data_nodes.holders.contains(&node.id) {
+        } else if data_nodes.predates_version_6 || !data_nodes.holders.contains(&node.id) {
             format!("run `conclave cluster remove {name}`")
         } else if let Some(helper) = helper.filter(|_| !has_spare_node && !status.minority) {
             format!("wait until {helper} has copied the data, and then run `conclave cluster remove {name}`")

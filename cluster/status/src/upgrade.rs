@@ -1,6 +1,6 @@
 //! The state of an upgrade of Conclave.
 
-use conclave_cluster_state::{ClusterState, UNVERSIONED};
+use conclave_cluster_state::ClusterState;
 use serde::{Deserialize, Serialize};
 
 use crate::ClusterStatus;
@@ -16,9 +16,6 @@ pub struct UpgradeStatus {
     pub held: bool,
     /// Whether the upgraded nodes can go back to the previous release.
     pub rollback_possible: bool,
-    /// What the finalization will change about the cluster's availability. It then waits for an operator.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub notice: Option<String>,
 }
 
 impl UpgradeStatus {
@@ -31,7 +28,6 @@ impl UpgradeStatus {
             upgraded_nodes: upgraded.map(|node| node.name.clone()).collect(),
             held: state.is_upgrade_held(),
             rollback_possible: state.can_roll_back(),
-            notice: state.finalization_notice().map(str::to_owned),
         }
     }
 
@@ -44,19 +40,13 @@ impl UpgradeStatus {
         let upgraded = self.upgraded_nodes.join(", ");
         let progress = if upgraded.is_empty() {
             "no upgrade is in progress, so there is nothing to roll back".to_owned()
-        } else if self.cluster_version == UNVERSIONED {
+        } else if !self.rollback_possible {
             format!("upgraded: {upgraded}; a rollback is not possible, so upgrade the remaining nodes")
         } else {
             format!("upgraded: {upgraded}; a rollback is possible")
         };
         let hold = if self.held { "; finalization is held" } else { "" };
-        let summary = format!("cluster version {}: {progress}{hold}", self.cluster_version);
-        match &self.notice {
-            Some(notice) => {
-                format!("{summary}; `conclave cluster upgrade finalize` ends the upgrade, and then {notice}")
-            }
-            None => summary,
-        }
+        format!("cluster version {}: {progress}{hold}", self.cluster_version)
     }
 }
 

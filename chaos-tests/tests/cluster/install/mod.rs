@@ -4,6 +4,7 @@ mod access;
 mod administration;
 mod local_cluster;
 mod machines;
+mod older_releases;
 mod packaging;
 mod previous_release;
 mod proxy;

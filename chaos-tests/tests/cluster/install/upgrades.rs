@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conclave_chaos_tests::{Quiet, Scripted, TestCluster, cached, call, package_dir, program, wait_for};
+use conclave_chaos_tests::{Quiet, TestCluster, cached, call, package_dir, program, wait_for};
 use conclave_localcluster::run_demo;
 use serde_json::{Map, Value, json};
 
@@ -40,85 +40,6 @@ pub(super) async fn wait_healthy(test: &TestCluster) {
         .wait_healthy(1, TIMEOUT)
         .await
         .unwrap_or_else(|error| test.fail(&error));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the program of release 1: deploy/test --extended"]
-async fn release_1_is_upgraded_node_by_node_while_clients_write() {
-    upgrade_node_by_node(&release_script(1)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the program of release 2: deploy/test --extended"]
-async fn release_2_is_upgraded_node_by_node_while_clients_write() {
-    upgrade_node_by_node(&release_script(2)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the program of release 3: deploy/test --extended"]
-async fn release_3_is_upgraded_node_by_node_while_clients_write() {
-    upgrade_node_by_node(&release_script(3)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the program of release 4: deploy/test --extended"]
-async fn release_4_is_upgraded_node_by_node_while_clients_write() {
-    upgrade_node_by_node(&release_script(4)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the program of release 3: deploy/test --extended"]
-async fn release_3_shares_its_directories_with_upgraded_nodes() {
-    let (test, _program) = start_old_release(&release_script(3)).await;
-    let client = test.client(1);
-    let signals = test.dir().display();
-    let stack = Scripted::create(&client, "stack").await;
-    stack
-        .run(
-            &client,
-            "head -c 3M /dev/urandom > large; sha256sum large > sum; ln -s /bin/sh link; mkdir 0",
-        )
-        .await;
-    // Each run renames a directory to its own number, so a lost or repeated change shows.
-    let count = format!(
-        "echo >> {signals}/runs; runs=$(wc -l < {signals}/runs); mv $((runs - 1)) $runs; echo >> $runs/lines
-        [ $(wc -l < $runs/lines) = $runs ]; [ $(ls | wc -l) = 4 ]; sha256sum -c sum; ./link -c true"
-    );
-    stack.run_on_each(&client, &[1, 2, 3], &count).await;
-    let long = Scripted::create(&client, "long").await;
-    let script = format!("echo >> starts; until [ -e {signals}/go ]; do sleep 1; done; echo kept > state");
-    let running = long.start(&client, &script).await;
-    test.wait_for_stored_file(1, "long", "starts").await;
-    for number in [2, 1, 3] {
-        test.stop(number).await;
-        start(&test, number).await;
-        wait_healthy(&test).await;
-        for writer in 1..=3 {
-            let path = "/resources/deployments/default_tenant/stack/uploaded";
-            let content = json!([number, writer]);
-            call(&test.client(writer), "PUT", path, content.clone()).await.unwrap();
-            wait_for("the upload on the next node", TIMEOUT, || async {
-                let read = call(&test.client(writer % 3 + 1), "GET", path, Value::Null).await;
-                read.ok().filter(|read| *read == content)
-            })
-            .await;
-            stack.run_on_each(&test.client(1), &[writer], &count).await;
-        }
-    }
-    let client = test.client(1);
-    std::fs::write(test.dir().join("go"), "").unwrap();
-    assert!(Scripted::finish(&client, &running).await.succeeded);
-    long.run_on_each(&client, &[1, 2, 3], "grep kept state; [ $(wc -l < starts) = 1 ]")
-        .await;
-    let mirror = test
-        .cluster
-        .node(1)
-        .data_dir
-        .join("resources/workdirs/default_tenant/stack");
-    wait_for("the end of the mirror", TIMEOUT, || async {
-        (!mirror.exists()).then_some(())
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,22 +85,11 @@ async fn restore_backup_of(release: u8) {
 }
 
 /// Returns a script that runs the program of a release.
-fn release_script(release: u8) -> String {
+pub(super) fn release_script(release: u8) -> String {
     let program = cached(&format!("release-{release}/conclave"));
     let program = program.display();
-    if matches!(release, 2 | 4) {
+    if release > 1 {
         return format!("#!/bin/sh\nexec '{program}' \"$@\"\n");
-    }
-    if release == 3 {
-        // Old and new nodes share a tenant's cgroup here, and would round the default limit differently.
-        return format!(
-            r#"#!/bin/sh
-for word; do case $word in *.yaml)
-    grep -q tenant_memory "$word" || sed -i '/^operations:/a\  tenant_memory: 4096' "$word";;
-esac; done
-exec '{program}' "$@"
-"#
-        );
     }
     // Release 1 supports neither the `operations` key that local clusters set nor a join token in the environment.
     format!(
@@ -198,7 +108,7 @@ pub(super) fn install_script(dir: &Path, script: &str) -> PathBuf {
     installed
 }
 
-async fn start_with_script(wrapper_script: &str) -> (TestCluster, tempfile::TempDir) {
+pub(super) async fn start_with_script(wrapper_script: &str) -> (TestCluster, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let installed = install_script(dir.path(), wrapper_script);
     (TestCluster::three_with_program(&installed, Map::new()).await, dir)
@@ -208,45 +118,6 @@ fn install_this_build(dir: &tempfile::TempDir) {
     let installed = dir.path().join("conclave");
     std::fs::remove_file(&installed).unwrap();
     std::fs::copy(program(), &installed).unwrap();
-}
-
-/// Starts three nodes with a script that runs an old release. A node that restarts runs this build.
-async fn start_old_release(wrapper_script: &str) -> (TestCluster, tempfile::TempDir) {
-    let (test, dir) = start_with_script(wrapper_script).await;
-    install_this_build(&dir);
-    (test, dir)
-}
-
-async fn upgrade_node_by_node(wrapper_script: &str) {
-    let (test, _program) = start_old_release(wrapper_script).await;
-    let upgrade = async {
-        for number in [2, 1, 3] {
-            test.stop(number).await;
-            start(&test, number).await;
-            wait_healthy(&test).await;
-            // Old and new nodes serve requests side by side.
-            for via_node in 1..=3 {
-                let created = tenant_request(&test, via_node, "POST", &format!("mixed-{number}-{via_node}")).await;
-                created.unwrap_or_else(|error| test.fail(&error));
-                for list in [
-                    "blueprints",
-                    "deployments",
-                    "nodes",
-                    "node-instances",
-                    "executions",
-                    "events",
-                ] {
-                    let listed = call(&test.client(via_node), "GET", &format!("/api/v3.1/{list}"), Value::Null).await;
-                    listed.unwrap_or_else(|error| test.fail(&error));
-                }
-            }
-        }
-    };
-    assert_no_writes_lost_during(&test, upgrade).await;
-    super::rollback::wait_for_upgrade(&test, "cluster_version", json!(conclave_types::CLUSTER_VERSION)).await;
-    let deployment = Scripted::create(&test.client(1), "upgraded").await;
-    deployment.run(&test.client(1), "echo kept > state").await;
-    deployment.run(&test.client(2), "grep kept state").await;
 }
 
 /// Runs `work` while a client writes through all nodes in turn, and asserts that no acknowledged write is lost.

@@ -91,7 +91,7 @@ impl RemovalFacts {
 
     fn can_step_aside(&self) -> bool {
         let has_begun = self.data_nodes.leaving == Some(self.leaving);
-        !self.data_nodes.has_odd_voters && (has_begun || self.data_nodes.holders.contains(&self.leaving))
+        has_begun || self.data_nodes.holders.contains(&self.leaving)
     }
 
     fn helps_to_leave(&self) -> bool {
@@ -206,7 +206,7 @@ impl RemovalFacts {
 
     /// Returns the remaining nodes that can check their files, each with whether its report lists all of them.
     pub(crate) fn checkable_nodes(&self) -> Vec<(NodeRecord, bool)> {
-        let checkable = self.remaining().filter(|(_, report)| can_check_files(report));
+        let checkable = self.remaining().filter(|(_, report)| report.files().is_some());
         checkable
             .map(|(node, report)| (node.clone(), self.reported_gap(report).is_none()))
             .collect()
@@ -214,14 +214,12 @@ impl RemovalFacts {
 
     /// Returns the reason why a node is not known to have an intact copy of all files.
     fn file_gap(&self, node: NodeId, report: &MemberReport) -> Option<String> {
-        // The report of a node of version 0.4 counts only if no node can give better evidence.
-        let needs_check = self.remaining().any(|(_, report)| can_check_files(report));
         match (self.file_checks.get(&node), self.reported_gap(report)) {
             (Some(FileCheck::Lacks(paths)), _) => Some(format!("lacks an intact copy of {paths}")),
             (_, Some(gap)) => Some(gap),
             (Some(FileCheck::Failed(error)), None) => Some(format!("failed to check its files: {error}")),
             (Some(FileCheck::Passed), None) => None,
-            (None, None) => needs_check.then(|| "has not checked its files".to_owned()),
+            (None, None) => Some("has not checked its files".to_owned()),
         }
     }
 
@@ -234,10 +232,6 @@ impl RemovalFacts {
             Some(files) => files.error.as_ref().map(|error| format!("reports: {error}")),
         }
     }
-}
-
-fn can_check_files(report: &MemberReport) -> bool {
-    report.files().is_some_and(|files| files.lost.is_some())
 }
 
 fn names(nodes: &[&NodeRecord]) -> String {
@@ -257,7 +251,7 @@ mod tests {
     fn facts(changed: &[u64], pointer: &str, value: &Value) -> RemovalFacts {
         let report = |id: u64| {
             let mut parts = json!({
-                "files": {"details": {"seen": 7, "missing": 0, "lost": null, "edits": 0, "error": null}},
+                "files": {"details": {"seen": 7, "missing": 0, "edits": 0, "error": null}},
                 "metrics": {"details": {"is_copying_history": false}},
                 "postgres": {"details": {"serving": 1, "streaming": id != 1, "checksums": {"damaged": false}}},
             });
@@ -280,14 +274,15 @@ mod tests {
             voters: Some((1..=3).map(NodeId).collect()),
             replication: Some(replication),
             files_version: 7,
-            file_checks: BTreeMap::new(),
+            file_checks: (1..=2).map(|id| (NodeId(id), FileCheck::Passed)).collect(),
             reports: (1..=3).map(report).collect(),
         }
     }
 
     #[test]
     fn listed_files_count_only_after_a_node_has_checked_them() {
-        let mut facts = facts(&[1], "/files/details/lost", &json!(0));
+        let mut facts = facts(&[], "", &Value::Null);
+        facts.file_checks.clear();
         for (check, reason) in [
             (None, "has not checked"),
             (Some(FileCheck::Failed("timeout".into())), "timeout"),

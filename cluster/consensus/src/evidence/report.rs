@@ -28,8 +28,6 @@ pub(crate) struct FileCopy {
     /// The manifest version that the other fields describe.
     pub(crate) seen: u64,
     pub(crate) missing: usize,
-    /// The result of the node's last check. Version 0.4 cannot check its files, and omits this field.
-    pub(crate) lost: Option<usize>,
     /// The number of local changes that have not been replicated.
     pub(crate) edits: usize,
     pub(crate) error: Option<String>,

@@ -1,10 +1,12 @@
-//! Protects Raft from members whose disk went back in time, from clones, and from links that lose large packets.
+//! Protects Raft from members whose disk went back in time, from clones, from older releases, and from links that lose
+//! large packets.
 //!
 //! Raft assumes that a member has one process, and that it remembers its votes and entries. Every Raft request passes
 //! the [`Guard`], which refuses it unless those assumptions are established. The evidence comes from the probes that
 //! members send to each other ([`prober`]). The decisions are in modules without I/O:
 //! - [`survey`] decides when a node that has started may take part.
 //! - [`processes`] decides which process speaks for a member.
+//! - [`releases`] decides which members count while an upgrade skips a release.
 //! - [`links`] decides which peers are unreachable, and whether the leader fails to replicate.
 //! - [`divergence`] recognizes that the cluster continued without entries that this node knows to be committed.
 
@@ -13,6 +15,7 @@ mod links;
 pub(crate) mod probe;
 pub(crate) mod prober;
 mod processes;
+mod releases;
 pub(crate) mod survey;
 pub(crate) mod term_skips;
 mod uncertain_entries;
@@ -29,6 +32,7 @@ use self::divergence::LostEntries;
 use self::links::Links;
 pub(crate) use self::processes::ProcessId;
 use self::processes::Processes;
+use self::releases::Releases;
 use crate::log_store::LogStore;
 use crate::types::{Group, LogId, StoredMembership, Vote};
 use crate::vote_message::VoteMessage;
@@ -54,6 +58,8 @@ pub(crate) enum Refusal {
     NotAdmitted,
     #[error("another process speaks for the sender")]
     OtherProcess,
+    #[error("the cluster is being upgraded from an older release, and only upgraded nodes take part")]
+    OlderRelease,
     #[error("the candidate may lack entries that the voter has lost")]
     CandidateBehind,
     #[error("full-size packets do not reach the candidate")]
@@ -95,6 +101,7 @@ impl Protection {
 #[derive(Default)]
 struct Evidence {
     processes: Processes,
+    releases: Releases,
     links: Links,
     /// The latest entry that any peer has reported as committed. Every legitimate leader has it.
     committed_floor: Option<LogId>,
@@ -159,9 +166,19 @@ impl Guard {
         self.evidence.lock().links.unreachable()
     }
 
-    /// Checks that this node may handle requests from a leader. Release 0.4 sends no process ID.
-    pub(crate) fn check_leader(&self, leader: u64, process: Option<ProcessId>) -> Result<(), Refusal> {
+    pub(crate) fn older_members(&self) -> BTreeSet<u64> {
+        self.evidence.lock().releases.older()
+    }
+
+    /// Checks that this node may send Raft requests to a member.
+    pub(crate) fn check_receiver(&self, node: u64) -> Result<(), Refusal> {
+        self.evidence.lock().releases.check(node)
+    }
+
+    /// Checks that this node may handle requests from a leader.
+    pub(crate) fn check_leader(&self, leader: u64, process: ProcessId) -> Result<(), Refusal> {
         let mut evidence = self.evidence.lock();
+        evidence.releases.check(leader)?;
         evidence.links.has_heard_leader = true;
         if !self.is_admitted() {
             return Err(Refusal::NotAdmitted);
@@ -176,7 +193,7 @@ impl Guard {
     pub(crate) fn check_append(
         &self,
         request: &AppendEntriesRequest<Group>,
-        process: Option<ProcessId>,
+        process: ProcessId,
     ) -> Result<(), Refusal> {
         self.check_leader(request.vote.leader_id.voted_for, process)?;
         let entries = request.entries.iter().map(|entry| entry.log_id);
@@ -213,17 +230,14 @@ impl Guard {
     }
 
     /// Checks a received request for a vote or a pre-vote, and returns it in openraft's form.
-    pub(crate) fn accept_vote(
-        &self,
-        message: VoteMessage,
-        process: Option<ProcessId>,
-    ) -> Result<VoteRequest<Group>, Refusal> {
+    pub(crate) fn accept_vote(&self, message: VoteMessage, process: ProcessId) -> Result<VoteRequest<Group>, Refusal> {
+        self.evidence.lock().releases.check(message.vote.leader_id.voted_for)?;
         self.check_vote(&message, process)?;
         Ok(message.into_request(self.log.vote()))
     }
 
     /// Checks a request for a vote or a pre-vote. A candidate checks its own requests too, because it votes for itself.
-    pub(crate) fn check_vote(&self, request: &VoteMessage, process: Option<ProcessId>) -> Result<(), Refusal> {
+    pub(crate) fn check_vote(&self, request: &VoteMessage, process: ProcessId) -> Result<(), Refusal> {
         if !self.is_admitted() {
             return Err(Refusal::NotAdmitted);
         }

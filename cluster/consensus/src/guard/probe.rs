@@ -64,7 +64,8 @@ impl Consensus {
     }
 
     /// Handles a probe from the member `node`.
-    pub(crate) async fn handle_probe(&self, node: u64, request: ProbeRequest) -> ProbeResponse {
+    pub(crate) async fn handle_probe(&self, node: u64, request: ProbeRequest) -> Result<ProbeResponse, Refusal> {
+        self.check_release(node, Some(request.max_cluster_version))?;
         // The sender's previous process is fenced first, so that it cannot add to the log after the position is read.
         let verdict = match request.sender {
             Some(sender) => self.judge_sender(node, sender).await,
@@ -75,7 +76,7 @@ impl Consensus {
         let metrics = self.raft.server_metrics().borrow_watched().clone();
         let saved_term = log.vote().map_or(0, |vote| vote.leader_id.term);
         let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-        ProbeResponse {
+        Ok(ProbeResponse {
             process: Some(self.guard.process),
             verdict: verdict.into(),
             term: saved_term.max(metrics.vote.leader_id.term),
@@ -86,7 +87,17 @@ impl Consensus {
             is_leader: self.leadership.borrow().is_leader,
             is_sole_voter: voters == [self.me.0],
             padding: request.padding,
-        }
+            max_cluster_version: conclave_types::CLUSTER_VERSION,
+        })
+    }
+
+    /// Records the version that a member has shown, if any, and checks that the member counts.
+    pub(super) fn check_release(&self, node: u64, version: Option<u32>) -> Result<(), Refusal> {
+        let skips_a_release = self.latest_state().skips_a_release();
+        let releases = &mut self.guard.evidence.lock().releases;
+        releases.record_state(skips_a_release);
+        releases.record_member(node, version);
+        releases.check(node)
     }
 
     /// Remembers the members that a peer knows. A node that has missed their joins could not find them otherwise.
@@ -146,7 +157,7 @@ impl Consensus {
         &self,
         leader: Vote,
         meta: &SnapshotMeta,
-        process: Option<ProcessId>,
+        process: ProcessId,
     ) -> Result<(), Refusal> {
         let node = leader.leader_id.voted_for;
         self.guard.check_leader(node, process)?;

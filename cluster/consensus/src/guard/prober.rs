@@ -23,6 +23,7 @@ use super::{Guard, Participation, Protection, term_skips, uncertain_entries};
 use crate::encoding::pack;
 use crate::member::MAX_TASK_AGE;
 use crate::offload::Offload;
+use crate::older_release::has_reached_previous_release;
 use crate::peers::Peer;
 use crate::types::Vote;
 use crate::{Consensus, ConsensusError, lost_entries};
@@ -56,6 +57,8 @@ pub(crate) async fn start(
     // Raft publishes its stored membership before it handles the first request.
     let started = consensus.raft.is_initialized().await;
     started.map_err(|error| ConsensusError::Setup(format!("failed to start Raft: {error}")))?;
+    let skips_a_release = consensus.latest_state().skips_a_release();
+    consensus.guard.evidence.lock().releases.record_state(skips_a_release);
     let prober = Prober {
         guard: consensus.guard.clone(),
         survey: Survey::new(consensus.me.0, voter_sets(&consensus)),
@@ -81,7 +84,26 @@ async fn probe(consensus: Consensus, peer: Peer, request: ProbeRequest) -> (u64,
     if let Err(error) = &response {
         tracing::debug!(peer = peer.id, %error, "a Raft probe failed");
     }
+    let version = match &response {
+        Ok(response) => Some(response.max_cluster_version),
+        Err(error) => error.is_unimplemented().then_some(0),
+    };
+    if consensus.check_release(peer.id, version).is_err() {
+        if response.is_err() || !is_ahead(&consensus, &peer).await {
+            return (peer.id, None);
+        }
+        consensus.guard.evidence.lock().releases.record_behind();
+    }
     (peer.id, response.ok().map(Position::from))
+}
+
+/// Returns whether a peer confirms a finalization that this node has not applied yet.
+async fn is_ahead(consensus: &Consensus, peer: &Peer) -> bool {
+    let asking = async { has_reached_previous_release(consensus.peers.channel(peer)?).await };
+    asking.await.unwrap_or_else(|error| {
+        tracing::debug!(peer = peer.id, %error, "failed to ask an older node for its cluster version");
+        false
+    })
 }
 
 impl Work for Prober {
@@ -151,6 +173,7 @@ impl Prober {
             }),
             padding: Bytes::from(vec![0; padding]),
             membership: self.membership_to_report(),
+            ..ProbeRequest::default()
         }
     }
 

@@ -30,9 +30,9 @@ pub(super) struct Processes(BTreeMap<u64, MemberProcesses>);
 
 impl Processes {
     /// Refuses a request if another process is accepted for its sender.
-    pub(super) fn check(&self, node: u64, process: Option<ProcessId>) -> Result<(), Refusal> {
-        match self.accepted(node).zip(process) {
-            Some((accepted, sender)) if accepted != sender => Err(Refusal::OtherProcess),
+    pub(super) fn check(&self, node: u64, process: ProcessId) -> Result<(), Refusal> {
+        match self.accepted(node) {
+            Some(accepted) if accepted != process => Err(Refusal::OtherProcess),
             _ => Ok(()),
         }
     }
@@ -96,11 +96,10 @@ mod tests {
         let mut processes = Processes::default();
         assert_eq!(processes.verify(1, 10, Some(10)), ProcessVerdict::Verified);
         assert_eq!(processes.verify(1, 11, Some(10)), ProcessVerdict::Duplicate);
-        assert_eq!(processes.check(1, Some(11)), Err(Refusal::OtherProcess));
+        assert_eq!(processes.check(1, 11), Err(Refusal::OtherProcess));
         assert_eq!(processes.verify(1, 11, Some(11)), ProcessVerdict::Verified);
-        assert_eq!(processes.check(1, Some(10)), Err(Refusal::OtherProcess));
+        assert_eq!(processes.check(1, 10), Err(Refusal::OtherProcess));
         assert_eq!(processes.record_probe(1, 10, 5), Some(ProcessVerdict::Superseded));
-        assert_eq!(processes.check(1, None), Ok(()), "a rollback to 0.4 must work");
     }
 
     #[test]

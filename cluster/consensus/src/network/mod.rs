@@ -159,6 +159,7 @@ fn unreachable(reason: impl ToString) -> Unreachable<Group> {
 
 impl GrpcLink {
     fn client(&mut self) -> Result<&mut MemberClient, Unreachable<Group>> {
+        self.guard.check_receiver(self.target).map_err(unreachable)?;
         self.client.as_mut().map_err(|reason| unreachable(&*reason))
     }
 
@@ -229,7 +230,9 @@ impl RaftNetworkV2<Group> for GrpcLink {
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
         let message = VoteMessage::from(rpc);
-        self.guard.check_vote(&message, None).map_err(unreachable)?;
+        self.guard
+            .check_vote(&message, self.guard.process)
+            .map_err(unreachable)?;
         self.exchange(&message, option.hard_ttl(), |mut client, frame| async move {
             client.vote(frame).await
         })
@@ -242,7 +245,9 @@ impl RaftNetworkV2<Group> for GrpcLink {
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
         let message = VoteMessage::from(rpc);
-        self.guard.check_vote(&message, None).map_err(unreachable)?;
+        self.guard
+            .check_vote(&message, self.guard.process)
+            .map_err(unreachable)?;
         self.exchange(&message, option.hard_ttl(), |mut client, frame| async move {
             client.pre_vote(frame).await
         })

@@ -11,10 +11,11 @@ const HEADER: &str = "conclave-process";
 pub(crate) struct ProcessHeader(pub(crate) ProcessId);
 
 impl ProcessHeader {
-    /// Returns the sender's process ID. Release 0.4 sends none.
-    pub(crate) fn read<T>(request: &Request<T>) -> Option<ProcessId> {
-        let text = request.metadata().get(HEADER)?.to_str().ok()?;
-        text.parse().ok()
+    /// Returns the sender's process ID.
+    pub(crate) fn read<T>(request: &Request<T>) -> Result<ProcessId, Status> {
+        let text = request.metadata().get(HEADER).and_then(|value| value.to_str().ok());
+        let process = text.and_then(|text| text.parse().ok());
+        process.ok_or_else(|| Status::invalid_argument("the request names no process: upgrade the sender"))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use conclave_cluster_state::settings::{CLUSTER_VERSION, COPYING_FILES, NODE_VERSION};
+use conclave_cluster_state::settings::COPYING_FILES;
 use conclave_cluster_state::{Command, NodeId};
 
 use super::mutants::check;
@@ -18,16 +18,6 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 async fn commit(world: &World, via_node: u64, command: Command) -> bool {
     let (member, _) = world.target(via_node).expect("the node runs");
     propose(&member, command).await.is_ok()
-}
-
-async fn finalize_upgrade(world: &World) {
-    for node in 1..=3 {
-        commit(world, 1, NODE_VERSION.of(node).put(&6)).await;
-    }
-    require(
-        commit(world, 1, CLUSTER_VERSION.put(&6)).await,
-        "the upgrade is finalized",
-    );
 }
 
 async fn join(world: &World, name: &str) -> u64 {
@@ -76,7 +66,6 @@ fn node_that_missed_two_joins_forms_a_majority_with_the_new_nodes() {
 fn joining_node_helps_two_others_and_its_failure_does_no_harm() {
     for (victim, survivor) in [(1, 2), (4, 1)] {
         check(&[], async |world| {
-            finalize_upgrade(world).await;
             node::crash(world, 3);
             require(
                 commit(world, 1, Command::RemoveNode(NodeId(3))).await,

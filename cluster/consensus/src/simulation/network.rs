@@ -171,7 +171,7 @@ impl RaftNetworkV2<Group> for SimLink {
         rpc: AppendEntriesRequest<Group>,
         option: RPCOption,
     ) -> Result<AppendResult<Group>, RPCError<Group>> {
-        let process = Some(self.network.guard.process);
+        let process = self.network.guard.process;
         self.call("append", &option, |member| {
             let rpc = rpc.clone();
             async move {
@@ -205,7 +205,7 @@ impl RaftNetworkV2<Group> for SimLink {
         let world = self.network.world.clone();
         let me = self.network.me;
         let to = world.machine_at(self.target);
-        let process = Some(self.network.guard.process);
+        let process = self.network.guard.process;
         Box::pin(async move {
             let opening = tokio::time::timeout(CALL_TIMEOUT, world.deliver_request(me, to, "open")).await;
             opening.map_err(|_| unreachable("not opened"))?.map_err(unreachable)?;
@@ -291,8 +291,11 @@ impl RaftNetworkV2<Group> for SimLink {
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
         let message = VoteMessage::from(rpc);
-        self.network.guard.check_vote(&message, None).map_err(unreachable)?;
-        let process = Some(self.network.guard.process);
+        self.network
+            .guard
+            .check_vote(&message, self.network.guard.process)
+            .map_err(unreachable)?;
+        let process = self.network.guard.process;
         self.call("vote", &option, |member| async move {
             let accepted = member.consensus.guard.accept_vote(message, process);
             let request = accepted.map_err(|refusal| refusal.to_string())?;
@@ -307,8 +310,11 @@ impl RaftNetworkV2<Group> for SimLink {
         option: RPCOption,
     ) -> Result<VoteResponse<Group>, RPCError<Group>> {
         let message = VoteMessage::from(rpc);
-        self.network.guard.check_vote(&message, None).map_err(unreachable)?;
-        let process = Some(self.network.guard.process);
+        self.network
+            .guard
+            .check_vote(&message, self.network.guard.process)
+            .map_err(unreachable)?;
+        let process = self.network.guard.process;
         self.call("pre-vote", &option, |member| async move {
             let accepted = member.consensus.guard.accept_vote(message, process);
             let request = accepted.map_err(|refusal| refusal.to_string())?;
@@ -322,7 +328,7 @@ impl RaftNetworkV2<Group> for SimLink {
         req: TransferLeaderRequest<Group>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Group>, RPCError<Group>> {
-        let process = Some(self.network.guard.process);
+        let process = self.network.guard.process;
         self.call("transfer", &option, |member| {
             let req = req.clone();
             async move {
@@ -348,7 +354,7 @@ impl RaftNetworkV2<Group> for SimLink {
     ) -> Result<SnapshotResponse<Group>, StreamingError<Group>> {
         let SimNetwork { world, me, .. } = self.network.clone();
         let to = world.machine_at(self.target);
-        let process = Some(self.network.guard.process);
+        let process = self.network.guard.process;
         let sending = async move {
             world.deliver_request(me, to, "snapshot").await?;
             let (member, receiver) = world.target(to).ok_or("refused")?;
@@ -431,7 +437,10 @@ impl Peers for SimNetwork {
         let sender = self.me.node % CLONE_OFFSET;
         let work = |member: Member| {
             let request = request.clone();
-            async move { Ok(member.consensus.handle_probe(sender, request).await) }
+            async move {
+                let response = member.consensus.handle_probe(sender, request).await;
+                response.map_err(|refusal| refusal.to_string())
+            }
         };
         let response = tokio::time::timeout(CALL_TIMEOUT, self.world.call(self.me, peer.id, "position", work)).await;
         response.map_err(|_| PeerError::ResponseTimeout)?.map_err(peer_error)

@@ -93,9 +93,7 @@ pub(super) fn run_scenario(seed: u64, verbose: bool, scenario: impl AsyncFnOnce(
         // If virtual time advances while no task can make progress, the simulation itself has deadlocked.
         let world = World::new(verbose);
         world.conditions(|conditions| conditions.delay_ms_max = 2);
-        // One run in three is of a cluster whose upgrade is not finalized.
-        let version = if seed.is_multiple_of(3) { 5 } else { CLUSTER_VERSION };
-        match bootstrap(&world, version).await {
+        match bootstrap(&world).await {
             Ok(()) => scenario(&world).await,
             Err(reason) => report_violation(format!("failed to bootstrap the group: {reason}")),
         }
@@ -170,7 +168,7 @@ pub(super) async fn register(member: &Member, name: &str) -> Result<u64, String>
     }
 }
 
-async fn bootstrap(world: &World, version: u32) -> Result<(), String> {
+async fn bootstrap(world: &World) -> Result<(), String> {
     node::start(world, 1).await;
     let (member, _) = world.target(1).ok_or("node 1 is not running")?;
     let members = BTreeMap::from([(1, BasicNode::new("node1:8300"))]);
@@ -183,7 +181,7 @@ async fn bootstrap(world: &World, version: u32) -> Result<(), String> {
         node_name: "node1".into(),
         address: "node1".into(),
         ports: NodePorts::default(),
-        settings: [settings::CLUSTER_VERSION.entry(&version)].into(),
+        settings: [settings::CLUSTER_VERSION.entry(&CLUSTER_VERSION)].into(),
     };
     propose(&member, command).await?;
     node::take_image(world, 1);
@@ -441,9 +439,6 @@ fn replace_node(world: &World) {
 
 /// Makes a new node count instead of an old one, and waits until the old one has lost its vote.
 async fn exchange(member: &Member, new: u64, old: u64) -> Result<(), String> {
-    if member.consensus.state().borrow().data_nodes().has_odd_voters {
-        return Ok(());
-    }
     propose(member, REPLACED_NODE.of(new).put(&NodeId(old))).await?;
     propose(member, COPYING_FILES.of(new).clear()).await?;
     for _ in 0..50 {

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::settings::{CLUSTER_VERSION, NODE_RETENTION, NODE_VERSION, UPGRADE_HELD};
-use conclave_cluster_state::{Command, NodeId, NodePorts, Rejection, request_client_facing_ca};
+use conclave_cluster_state::settings::{CLUSTER_VERSION, COPYING_FILES, NODE_RETENTION, NODE_VERSION};
+use conclave_cluster_state::{Command, NodeId, NodePorts, request_client_facing_ca};
 use conclave_consensus::{
     AdminClient, BootstrapOptions, Consensus, ConsensusError, JoinOptions, Profile, StartOptions, bootstrap_cluster,
     identity_dir, join, start,
@@ -152,7 +152,9 @@ fn join_node(root: &std::path::Path, member: &Node, name: &str, token: &str) -> 
         token: token.into(),
         peer: format!("127.0.0.1:{}", member.port),
     };
-    member.block_on(join(&options))?;
+    let id = member.block_on(join(&options))?.node_id;
+    // These nodes have no files to copy.
+    member.block_on(member.consensus.propose(COPYING_FILES.of(id).clear()))?;
     Ok(Node::start(dir, "127.0.0.1", port))
 }
 
@@ -217,42 +219,6 @@ fn cluster_survives_leader_failure_and_old_leader_rejoins() {
 }
 
 /// Returns the voter IDs, or an empty list during a membership change.
-#[test]
-fn a_command_is_refused_until_the_cluster_has_its_version() {
-    conclave_net::install_crypto_provider();
-    let root = tempfile::tempdir().unwrap();
-    let node = bootstrap_node(root.path());
-    let consensus = &node.consensus;
-    let identity = NodeIdentity::load(&identity_dir(&node.dir)).unwrap();
-    node.block_on(async {
-        let admin = AdminClient::new(identity, &node.address, node.port).unwrap();
-        let hold = || UPGRADE_HELD.put(&true);
-        let term = consensus.leadership().borrow().term;
-        let results = [
-            consensus.propose(hold()).await,
-            consensus.propose_within(hold(), TIMEOUT).await,
-            consensus.propose_in_term(term, hold(), TIMEOUT).await,
-            admin.propose(hold()).await,
-            admin.propose_in_term(term, hold()).await,
-        ];
-        for result in results {
-            let Err(ConsensusError::Rejected(rejection)) = result else {
-                panic!("the command was not rejected: {result:?}");
-            };
-            assert_eq!(rejection, Rejection::NeedsClusterVersion { needed: 4, current: 3 });
-        }
-        assert!(!node.has(UPGRADE_HELD.key()));
-
-        consensus
-            .propose(NODE_VERSION.of(consensus.me()).put(&4))
-            .await
-            .unwrap();
-        consensus.propose(CLUSTER_VERSION.put(&4)).await.unwrap();
-        admin.propose(hold()).await.unwrap();
-        assert!(node.has(UPGRADE_HELD.key()));
-    });
-}
-
 fn voters(node: &Node) -> Vec<u64> {
     let voters = node.consensus.voters().unwrap_or_default();
     voters.into_iter().map(|id| id.0).collect()
@@ -355,23 +321,16 @@ fn five_voters_tolerate_two_failures() {
     let root = tempfile::tempdir().unwrap();
     let mut nodes = vec![bootstrap_node(root.path())];
     let lifetime = Duration::from_secs(60);
-    for (number, expected) in [(2, 1), (3, 3), (4, 3), (5, 5)] {
+    for number in 2..=5 {
         let token = nodes[0].token(lifetime);
         let node = join_node(root.path(), &nodes[0], &format!("node{number}"), &token).unwrap();
-        // A node that has this key has caught up. It becomes a voter now, or stays a learner until that makes the
-        // number of voters odd.
-        let key = format!("with{number}");
-        nodes[0].put(&key).unwrap();
-        wait_until("the new member to catch up", || node.has(&key));
         nodes.push(node);
-        let expected_voters: Vec<u64> = (1..=expected).collect();
+        let expected_voters: Vec<u64> = (1..=number).collect();
         wait_until("the change to the expected voters", || {
             nodes.iter().all(|node| voters(node) == expected_voters)
         });
-        // The extra node stays a learner. The leader has reconciled again by now, because it has applied this write.
-        nodes[0].put(&format!("again{number}")).unwrap();
-        assert_eq!(voters(&nodes[0]), expected_voters);
     }
+    nodes[0].put("before").unwrap();
 
     // The test kills the leader and one more voter.
     for mut lost in nodes.drain(..2) {
@@ -388,7 +347,7 @@ fn five_voters_tolerate_two_failures() {
         nodes.iter().all(|node| keys.iter().all(|key| node.has(key)))
     });
     assert!(
-        nodes.iter().all(|node| node.has("again5")),
+        nodes.iter().all(|node| node.has("before")),
         "writes acknowledged before the failure survive"
     );
     for id in [1, 2] {
@@ -397,12 +356,11 @@ fn five_voters_tolerate_two_failures() {
             state.nodes().get(&NodeId(id)).is_some_and(|node| !node.alive)
         });
     }
-    // Four nodes remain. Three of them are voters, and all three are alive.
     nodes[0]
         .block_on(nodes[0].consensus.propose(Command::RemoveNode(NodeId(2))))
         .unwrap();
-    wait_until("the change to three live voters", || {
-        nodes.iter().all(|node| voters(node) == [3, 4, 5])
+    wait_until("the change to four voters", || {
+        nodes.iter().all(|node| voters(node) == [1, 3, 4, 5])
     });
     nodes[1].put("three").unwrap();
 }
@@ -478,6 +436,22 @@ fn join_token_is_single_use_expires_and_is_bound_to_its_cluster() {
 }
 
 #[test]
+fn a_join_waits_until_an_upgrade_from_an_older_release_is_finalized() {
+    let root = tempfile::tempdir().unwrap();
+    let one = bootstrap_with_settings(root.path(), BTreeMap::from([CLUSTER_VERSION.entry(&5)]));
+    let token = one.token(TIMEOUT * 3);
+    let refusal = join_node(root.path(), &one, "node2", &token).err().unwrap().to_string();
+    assert!(refusal.contains("is not finalized"), "{refusal}");
+
+    let version = conclave_types::CLUSTER_VERSION;
+    for command in [NODE_VERSION.of(1).put(&version), CLUSTER_VERSION.put(&version)] {
+        one.block_on(one.consensus.propose(command)).unwrap();
+    }
+    let two = join_node(root.path(), &one, "node2", &token).unwrap();
+    wait_until("two voters", || voters(&two) == [1, 2]);
+}
+
+#[test]
 fn duplicate_name_or_address_is_rejected_without_using_the_token() {
     let root = tempfile::tempdir().unwrap();
     let one = bootstrap_node(root.path());
@@ -527,7 +501,7 @@ fn duplicate_name_or_address_is_rejected_without_using_the_token() {
 #[test]
 fn interrupted_join_can_be_retried_only_by_the_same_machine() {
     let root = tempfile::tempdir().unwrap();
-    let one = bootstrap_with_settings(root.path(), BTreeMap::from([CLUSTER_VERSION.entry(&5)]));
+    let one = bootstrap_node(root.path());
     let lifetime = Duration::from_secs(600);
     let token = one.token(lifetime);
     let port = free_port();
@@ -595,12 +569,9 @@ fn removed_nodes_keys_are_rejected_after_key_rotation() {
     let join = |name: &str| join_node(root.path(), &one, name, &one.token(Duration::from_secs(60))).unwrap();
     let mut two = join("node2");
     let three = join("node3");
-    // The fourth node joins only after this, because the nodes that catch up first become the voters.
     wait_until("three voters", || voters(&one) == [1, 2, 3]);
     let removed = join("node4");
-    wait_until("the fourth node", || {
-        removed.consensus.state().borrow().nodes().len() == 4
-    });
+    wait_until("four voters", || voters(&removed).len() == 4);
     let forged_identity = forge_identity(&removed);
     let is_accepted = |identity: &NodeIdentity| {
         one.block_on(async {

@@ -10,6 +10,7 @@ use std::process::Command as Process;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use conclave_cluster_state::settings::COPYING_FILES;
 use conclave_cluster_state::{Command, NodePorts};
 use conclave_consensus::{
     AdminClient, BootstrapOptions, Consensus, JoinOptions, Leadership, Profile, StartOptions, bootstrap_cluster,
@@ -351,6 +352,9 @@ fn join_member(switch: &Switch, root: &Path, first: &Member, number: u8) -> Memb
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.unwrap().block_on(join(&options)).unwrap();
     });
+    // These members have no files to copy.
+    let consensus = first.consensus.clone();
+    first.run(async move { consensus.propose(COPYING_FILES.of(number).clear()).await.unwrap() });
     Member::start(number, namespace, dir)
 }
 

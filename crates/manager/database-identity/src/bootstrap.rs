@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use conclave_cluster_state::settings::ADMIN_PASSWORD_HASH;
+use conclave_consensus::ConsensusError;
 use conclave_postgres::{Database, DatabaseError};
 use conclave_runtime::{Retry, Shutdown, Tasks};
 use conclave_store::{SchemaRelease, Store, StoreError};
@@ -55,6 +56,11 @@ async fn run(
         })
     };
     let preparing = async {
+        // Nodes of an older release may still be using the database, until the upgraded nodes have a majority.
+        if consensus.state().borrow().skips_a_release() {
+            let log = |error: &ConsensusError| tracing::debug!(%error, "the migration is waiting for a majority");
+            retry().until_ok(|| consensus.linearizable(), log).await;
+        }
         if let Some(managed) = managed {
             let set_up = || managed.set_up_manager_role();
             let log = |error: &DatabaseError| tracing::debug!(%error, "the manager's database role is not set up yet");

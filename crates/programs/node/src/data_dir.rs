@@ -122,7 +122,7 @@ fn close_directories(data_dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-fn read_format(data_dir: &Path) -> Result<u32> {
+pub(crate) fn read_format(data_dir: &Path) -> Result<u32> {
     let path = data_dir.join(FORMAT_FILE);
     let text = match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(1),

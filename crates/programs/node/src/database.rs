@@ -139,18 +139,10 @@ impl DatabaseBackend {
     }
 
     /// Returns the cause if the database is unhealthy, and its details.
-    ///
-    /// `is_non_voter` is set for the learner among an even number of nodes in cluster version 5. Its standby then
-    /// deliberately acknowledges no commits until it is needed, and still counts as healthy.
-    pub(crate) fn health(&self, is_non_voter: bool) -> (Option<Problem>, PostgresDetails) {
+    pub(crate) fn health(&self) -> (Option<Problem>, PostgresDetails) {
         match self {
             Self::Managed(database) => {
-                let mut status = database.status();
-                let is_outside_quorum = is_non_voter && status.code == Some(CauseCode::ReplicationChange);
-                if is_outside_quorum && status.observation.streaming && !database.needs_rebuild() {
-                    status.cause = None;
-                    status.healthy = true;
-                }
+                let status = database.status();
                 (
                     status.code.zip(status.cause.clone()),
                     PostgresDetails::Managed(status.into()),

@@ -38,7 +38,7 @@ impl Joining {
     pub(crate) fn start(self, tasks: &Tasks) {
         let me = self.consensus.me();
         let is_joining = Condition::watch(self.consensus.state(), move |state| {
-            let members = state.members().unwrap_or_default();
+            let members = state.members();
             members.copying_files.contains(&me) || members.replacements.contains_key(&me)
         });
         let job = Job::new("join").every(CHECK_INTERVAL).only_while(is_joining);
@@ -99,7 +99,7 @@ impl Work for JoiningJob {
     async fn round(&mut self) -> RoundResult {
         let me = self.node.consensus.me();
         let state = self.node.consensus.state().borrow().clone();
-        let members = state.members().unwrap_or_default();
+        let members = state.members();
         if !members.copying_files.contains(&me) {
             return match members.replacements.get(&me) {
                 Some(old) => self.remove_replaced(*old).await,

@@ -15,7 +15,7 @@ use crate::listeners::Listeners;
 use crate::preflight::Preflight;
 use crate::signals::{Request, Signals};
 use crate::startup::{RunningNode, TaskGroups, start_node};
-use crate::upgrade::wait_until_outdated;
+use crate::upgrade::{check_running_members, wait_until_outdated};
 use crate::{DataDirectoryLock, check_data_dir_access, check_name, disk};
 
 /// Shutdown timeout for each task group. Tasks that are still running afterwards are abandoned.
@@ -122,6 +122,7 @@ async fn run_until(
     let listeners = Listeners::bind(&config).await?;
     check_name(&config, &identity)?;
     check_data_dir_access(&config)?;
+    check_running_members(&config.data_dir, &identity).await?;
     tracing::info!(
         node = identity.name,
         id = identity.node_id,

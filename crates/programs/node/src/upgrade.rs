@@ -1,6 +1,6 @@
 //! Reports this node's version, finalizes an upgrade on the leader, and carries out a finalization on every node.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -8,11 +8,13 @@ use conclave_cluster_state::settings::{CLUSTER_VERSION, NODE_VERSION};
 use conclave_cluster_state::{ClusterState, UNVERSIONED};
 use conclave_config::NodeConfig;
 use conclave_consensus::Consensus;
+use conclave_net::NodeIdentity;
 use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, progress};
 use conclave_status::Health;
 use conclave_status_api::StatusCollector;
 use conclave_store::{SchemaRelease, Store};
+use conclave_types::PREVIOUS_CLUSTER_VERSION;
 use tokio::sync::watch;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,6 +26,14 @@ pub(crate) fn schema_release(config: &NodeConfig) -> Result<SchemaRelease> {
         Some(next) => Ok(release.successor(&next.migration, &next.final_migration)?),
         None => Ok(release),
     }
+}
+
+/// Keeps this build from opening the data of an older release while another node still runs one.
+pub(crate) async fn check_running_members(data_dir: &Path, identity: &NodeIdentity) -> Result<()> {
+    if crate::data_dir::read_format(data_dir)? < PREVIOUS_CLUSTER_VERSION {
+        conclave_consensus::refuse_older_members(data_dir, identity).await?;
+    }
+    Ok(())
 }
 
 /// Resolves when the cluster has been finalized to a version that this node does not support, and explains that.
@@ -86,6 +96,11 @@ impl UpgradeDriver {
         if version > supported {
             return Ok(());
         }
+        // A node that is catching up passes through the earlier versions of its cluster.
+        if state.skips_a_release() && self.consensus.linearizable().await?.skips_a_release() {
+            // This build does not keep the formats of that version.
+            crate::data_dir::raise_format(&self.data_dir, supported)?;
+        }
         let me = self.consensus.me();
         if state.node_version(me) != supported {
             let report = NODE_VERSION.of(me).put(&supported);
@@ -100,9 +115,7 @@ impl UpgradeDriver {
             progress::allow(progress::LONG_ROUND, finalizing).await?;
             *carried_out = version;
         }
-        // Only an operator may change what writes need.
-        let is_automatic = leadership.is_leader && state.finalization_notice().is_none();
-        if let Some(next) = state.version_to_finalize().filter(|_| is_automatic) {
+        if let Some(next) = state.version_to_finalize().filter(|_| leadership.is_leader) {
             self.finalize(next, state.can_roll_back()).await?;
         }
         Ok(())

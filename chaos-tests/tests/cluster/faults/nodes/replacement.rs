@@ -5,9 +5,6 @@ use std::time::{Duration, Instant};
 use conclave_chaos_tests::hosts::on_three_hosts;
 use conclave_chaos_tests::ledger::{DatabaseAccess, Ledger};
 use conclave_chaos_tests::{Quiet, TestCluster, database_only, wait_for};
-use conclave_cluster_state::settings::UPGRADE_HELD;
-use conclave_consensus::{AdminClient, identity_dir};
-use conclave_net::NodeIdentity;
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -225,35 +222,4 @@ async fn the_replacement_of_a_single_node_recovers_from_a_damaged_raft_log() {
     assert_eq!(test.database(2).run("SELECT n FROM kept").await.unwrap(), ["7"]);
     assert!(has_file(&test, 2, "kept"));
     put_file(&test, 2, "later").unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn two_nodes_of_version_5_count_both_only_after_the_operator_has_finalized() {
-    let test = TestCluster::held_at_version(2, 5).await;
-    wait_for_members(&test, 1, json!([1])).await;
-    let node = test.cluster.node(1);
-    let identity = NodeIdentity::load(&identity_dir(&node.data_dir)).unwrap();
-    let admin = AdminClient::new(identity, &node.address, 8300).unwrap();
-    admin.propose(UPGRADE_HELD.clear()).await.unwrap();
-    let is_waiting = |status: &Value| {
-        let upgrade = &status["upgrade"];
-        upgrade["held"] == false && upgrade["upgraded_nodes"] == json!(["node1", "node2"])
-    };
-    test.wait_for_status(1, "both nodes to be upgraded", is_waiting).await;
-    // The leader checks for a finalization once a second.
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!(test.status(1).await.unwrap()["upgrade"]["cluster_version"], 5);
-
-    let mut finalize = test.cluster.command(1);
-    finalize.args(["cluster", "upgrade", "finalize", "--config"]);
-    let output = finalize
-        .arg(test.cluster.layout().node(1).config_file())
-        .output()
-        .unwrap();
-    let warning = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success() && warning.contains("writes stop if either"),
-        "{warning}"
-    );
-    wait_for_members(&test, 1, json!([1, 2])).await;
 }

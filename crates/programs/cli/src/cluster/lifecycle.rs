@@ -174,7 +174,7 @@ pub(super) async fn join_cluster(
 }
 
 fn warn_about_redundancy(inspection: &Inspection, leaving: &NodeRecord) {
-    if let Some(warning) = inspection.data_nodes().removal_warning(leaving.id) {
+    if let Some(warning) = inspection.data_nodes.removal_warning(leaving.id) {
         eprintln!("warning: without {}, {warning}", leaving.name);
     }
 }

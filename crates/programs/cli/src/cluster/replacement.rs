@@ -85,7 +85,7 @@ async fn is_complete(admin: &AdminClient, me: NodeId, old: &str) -> Result<bool>
     let Ok(inspection) = admin.inspect().await else {
         return Ok(false);
     };
-    let data_nodes = inspection.data_nodes();
+    let data_nodes = &inspection.data_nodes;
     let predecessor = inspection.nodes.iter().find(|node| node.name == old && node.id != me);
     if let Some(predecessor) = predecessor {
         ensure!(

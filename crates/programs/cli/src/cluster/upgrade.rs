@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
-use conclave_cluster_state::UNVERSIONED;
 use conclave_cluster_state::settings::{CLUSTER_VERSION, UPGRADE_HELD};
 use conclave_config::NodeConfig;
 use conclave_runtime::FailureTimeout;
 use conclave_status::{ClusterStatus, UpgradeStatus};
+use conclave_types::PREVIOUS_CLUSTER_VERSION;
 use serde_json::json;
 
 use super::NodeArgs;
@@ -40,8 +40,8 @@ async fn hold(node: &NodeArgs) -> Result<UpgradeStatus> {
     let (config, admin) = node.connect()?;
     let before = upgrade_of(&fetch_status(&config).await?)?;
     ensure!(
-        before.cluster_version > UNVERSIONED,
-        "an upgrade from version 0.3 or earlier cannot be rolled back or held; upgrade the remaining nodes"
+        before.cluster_version >= PREVIOUS_CLUSTER_VERSION,
+        "an upgrade that skips a release cannot be rolled back or held; upgrade the remaining nodes"
     );
     admin.propose(UPGRADE_HELD.put(&true)).await?;
     let after = wait_until(&config, |upgrade| upgrade.held).await?;
@@ -64,9 +64,6 @@ async fn finalize(node: &NodeArgs) -> Result<UpgradeStatus> {
         "these nodes are down or not upgraded: {}; nothing has changed",
         remaining.join(", ")
     );
-    if let Some(notice) = &before.notice {
-        eprintln!("warning: from now on, {notice}");
-    }
     admin.propose(UPGRADE_HELD.clear()).await?;
     // An upgrade may skip versions.
     let reports = status.nodes.iter().filter_map(|node| node.report.as_ref());
@@ -81,7 +78,7 @@ async fn finalize(node: &NodeArgs) -> Result<UpgradeStatus> {
 
 fn upgrade_of(status: &ClusterStatus) -> Result<UpgradeStatus> {
     let upgrade = status.upgrade.clone();
-    upgrade.context("this node's manager has version 0.3 or earlier: restart it first")
+    upgrade.context("the status has no cluster version: restart this node's manager")
 }
 
 async fn wait_until(config: &NodeConfig, is_done: impl Fn(&UpgradeStatus) -> bool) -> Result<UpgradeStatus> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use conclave_cluster_state::ClusterState;
+use conclave_consensus::Consensus;
 use conclave_net::{CA_RENEWAL_NOTICE, Validity};
 use conclave_runtime::clock;
 use conclave_status::details::{
@@ -74,7 +75,9 @@ impl HealthReporter {
     pub(super) fn configuration(&self) -> Finding<ConfigurationDetails> {
         let undecodable = setting_problem(&self.consensus.state().borrow());
         let problem = raft_history_problem(self.consensus.is_duplicate(), &self.consensus.lost_entry_dirs());
-        let problem = problem.or(undecodable);
+        let problem = problem
+            .or_else(|| older_release_problem(&self.consensus))
+            .or(undecodable);
         Finding::new(condition::TASK, problem, self.settings.details())
     }
 
@@ -178,10 +181,7 @@ impl HealthReporter {
     }
 
     pub(super) fn postgres(&self) -> Finding<PostgresDetails> {
-        let voters = self.consensus.voters();
-        let has_odd_voters = self.consensus.state().borrow().data_nodes().has_odd_voters;
-        let is_non_voter = has_odd_voters && voters.is_some_and(|voters| !voters.contains(&self.consensus.me()));
-        let (problem, details) = self.database.health(is_non_voter);
+        let (problem, details) = self.database.health();
         Finding::new(conclave_postgres::PROBE_TASK, problem, details)
     }
 
@@ -222,11 +222,12 @@ impl HealthReporter {
                 .is_shedding()
                 .then(|| "it is rejecting excess requests with 503".to_owned()),
         };
-        Finding::new(
-            api_probe::TASK,
-            cause.map(with_code(CauseCode::Overloaded)),
-            self.requests.details(),
-        )
+        let overload = cause.map(with_code(CauseCode::Overloaded));
+        let internal_errors = self
+            .requests
+            .internal_errors()
+            .map(with_code(CauseCode::InternalErrors));
+        Finding::new(api_probe::TASK, overload.or(internal_errors), self.requests.details())
     }
 
     pub(super) fn restart(&self) -> Finding<RollingRestart> {
@@ -351,6 +352,20 @@ fn raft_history_problem(is_duplicate: bool, lost_entry_dirs: &[String]) -> Optio
         lost_entry_dirs.join(" and ")
     );
     Some((CauseCode::RaftEntriesLost, cause))
+}
+
+fn older_release_problem(consensus: &Consensus) -> Option<Problem> {
+    let older = consensus.older_members();
+    let state = consensus.state().borrow().clone();
+    let names: Vec<&str> = older
+        .iter()
+        .filter_map(|id| Some(state.nodes().get(id)?.name.as_str()))
+        .collect();
+    let cause = format!(
+        "an older release of Conclave runs on {}, so this node neither counts nor answers it",
+        names.join(" and ")
+    );
+    (!names.is_empty()).then_some((CauseCode::OlderRelease, cause))
 }
 
 fn setting_problem(state: &ClusterState) -> Option<Problem> {
