@@ -124,9 +124,6 @@ pub struct OperationTask {
     pub retry_number: i64,
     /// The previous attempt.
     pub retried_task: Option<OperationId>,
-    /// Whether the operation failed and a user's resume then reset its retry count.
-    #[serde(default, skip_serializing_if = "is_false")]
-    pub is_reset: bool,
     /// The earliest start time, in milliseconds since the Unix epoch.
     pub execute_after_ms: i64,
 }
@@ -166,7 +163,8 @@ pub struct SubgraphTask {
     /// The previous run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retried_task: Option<OperationId>,
-    /// A task in another subgraph that must wait for this subgraph, which was added to the graph later.
+    /// A task in another subgraph that must wait for this subgraph, which a resume added in version 0.6 or
+    /// earlier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub precedes: Option<OperationId>,
 }
@@ -247,8 +245,8 @@ pub struct Task {
     pub state: OperationState,
     /// The failure reason, if the task has failed and the database has a reason.
     pub failure: Option<String>,
-    /// Whether the task has failed by a timeout. For a subgraph, whether one of its tasks has.
-    pub has_timed_out: bool,
+    /// Whether the task has timed out or could not run. For a subgraph, whether that holds for one of its tasks.
+    pub has_unknown_outcome: bool,
 }
 
 impl Task {
@@ -290,6 +288,20 @@ impl Graph {
         events.collect()
     }
 
+    pub fn removes_instances(&self) -> bool {
+        self.tasks.iter().any(|task| task.removed_instance().is_some())
+    }
+
+    /// Returns the instances whose `create` operation the graph runs.
+    pub(crate) fn created_instances(&self) -> impl Iterator<Item = &str> {
+        self.tasks.iter().filter_map(|task| match &task.kind {
+            TaskKind::Operation(call) if call.operation.strip_prefix(LIFECYCLE) == Some(".create") => {
+                Some(call.instance.as_str())
+            }
+            _ => None,
+        })
+    }
+
     /// Makes the graph ignore the failure of these instances' subgraphs. The remaining tasks of a failed subgraph do
     /// not run.
     pub(crate) fn ignoring_subgraph_failures(mut self, is_ignored: impl Fn(&str) -> bool) -> Self {
@@ -317,7 +329,7 @@ impl Graph {
             on_failure: OnFailure::default(),
             state: OperationState::Pending,
             failure: None,
-            has_timed_out: false,
+            has_unknown_outcome: false,
         });
         id
     }
@@ -368,7 +380,7 @@ impl<'g> Sequence<'g> {
                 on_failure,
                 state: OperationState::Pending,
                 failure: None,
-                has_timed_out: false,
+                has_unknown_outcome: false,
             });
         }
         self.last.clone_from(&stage);

@@ -24,10 +24,10 @@ mod stored;
 mod topology;
 
 pub use builtin::{
-    Action, Change, Effect, Effects, Forecast, Link, NextAction, PendingChanges, Phase, PlanError, Program, Scaling,
-    UpdateDiff, WorkflowCall,
+    ALLOW_REINSTALL_LABEL, Action, Change, Consent, Effect, Effects, Forecast, Link, NextAction, PendingChanges, Phase,
+    PlanError, Program, Scaling, UpdateDiff, WorkflowCall,
 };
-pub use composition::Composition;
+pub use composition::{ChildWorkflow, Composition};
 pub use engine::{
     CheckResult, Engine, Failure, FailureKind, GraphOutcome, InstanceStateChange, Settings, Step, TaskStateChange,
 };

@@ -190,7 +190,7 @@ mod tests {
 
     fn failure(causes: Value) -> Failure {
         Failure {
-            is_timeout: false,
+            is_outcome_unknown: false,
             kind: FailureKind::NonRecoverable,
             retry_after: None,
             text: "E: no".into(),

@@ -78,7 +78,7 @@ impl Task {
             on_failure: stored.on_failure.unwrap_or(legacy_on_failure),
             state,
             failure,
-            has_timed_out: false,
+            has_unknown_outcome: false,
         })
     }
 }

@@ -1,6 +1,6 @@
 //! A deployment's nodes and instances, as input for workflow planning.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -23,6 +23,10 @@ pub struct Topology {
     positions: HashMap<String, usize>,
     /// Whether an uninstall of the whole deployment has begun since its last install. Only `heal` and `scale` need it.
     pub is_uninstalled: bool,
+    /// The values of the label [`crate::ALLOW_REINSTALL_LABEL`]. Only the consent to a deletion needs them.
+    pub disposable: BTreeSet<String>,
+    /// The deployment's ID, for the commands that messages advise.
+    pub deployment: String,
 }
 
 /// An instance's relationship, together with its declaration.
@@ -57,6 +61,8 @@ impl Topology {
             instances,
             positions,
             is_uninstalled: false,
+            disposable: BTreeSet::new(),
+            deployment: String::new(),
         }
     }
 
@@ -220,15 +226,28 @@ impl Topology {
         resolved.collect()
     }
 
+    /// Returns whether no installed instance of some node would be left without these instances.
+    pub fn would_lose_a_node(&self, removals: &BTreeSet<&str>) -> bool {
+        let installed = self.instance_ids().filter(|id| self.is_installed(id));
+        let (removed, kept): (Vec<&str>, Vec<&str>) = installed.partition(|id| removals.contains(id));
+        let kept_nodes: HashSet<&str> = kept.into_iter().map(|id| self.node_of(id)).collect();
+        removed.into_iter().any(|id| !kept_nodes.contains(self.node_of(id)))
+    }
+
+    /// Returns the instance that directly contains this one.
+    pub(crate) fn container_of(&self, instance: &str) -> Option<&str> {
+        let is_container = |related: &ResolvedRelationship<'_>| {
+            related.declared.type_hierarchy.iter().any(|name| name == CONTAINED_IN)
+        };
+        Some(self.relationships(instance).into_iter().find(is_container)?.target)
+    }
+
     /// Returns these instances and all instances that they contain at any depth, without duplicates.
     pub(crate) fn contained(&self, roots: &[&str]) -> Vec<&str> {
         let mut contents: HashMap<&str, Vec<&str>> = HashMap::new();
         for id in self.instance_ids() {
-            let is_container = |related: &ResolvedRelationship<'_>| {
-                related.declared.type_hierarchy.iter().any(|name| name == CONTAINED_IN)
-            };
-            for related in self.relationships(id).into_iter().filter(is_container) {
-                contents.entry(related.target).or_default().push(id);
+            if let Some(container) = self.container_of(id) {
+                contents.entry(container).or_default().push(id);
             }
         }
         let root_set: HashSet<&str> = roots.iter().copied().collect();
@@ -358,7 +377,6 @@ impl Topology {
             check_result: None,
             retry_number: 0,
             retried_task: None,
-            is_reset: false,
             execute_after_ms: 0,
         }
     }

@@ -74,7 +74,7 @@ fn run(
             return Ok(Vec::new());
         };
         let steps = StepBuilder::new(topology, id);
-        let call = with_inputs(call, inputs, may_override)?;
+        let call = with_inputs(call.keeping_child_installed(), inputs, may_override)?;
         Ok(vec![
             vec![steps.event(&format!("Starting operation {operation}{inputs_suffix}"))],
             vec![TaskKind::Operation(Box::new(call))],

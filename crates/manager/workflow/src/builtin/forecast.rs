@@ -9,7 +9,7 @@ use conclave_types::OperationId;
 use serde_json::json;
 
 use super::update_selection::{CONTAINER_IS_REINSTALLED, PhasePlanner};
-use super::{Effect, Kind, NextAction, Phase, PlanError, Program, UPDATE_OPERATIONS, UpdateDiff, heal, update};
+use super::{Effect, Kind, NextAction, Phase, PlanError, Program, UPDATE_OPERATIONS, UpdateDiff, VERIFY, heal, update};
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, Lifecycle, Milestone, OperationTask, TaskKind};
 use crate::topology::Topology;
@@ -113,7 +113,7 @@ impl Program {
     pub fn forecast(&self, topology: &Topology, effects: &Effects) -> Result<Forecast, PlanError> {
         if self.kind == Kind::Update {
             let planner = PhasePlanner::new(&self.call.parameters, &[], &effects.difference);
-            update::reject_unapplied_inputs(&planner, topology)?;
+            update::require_consent(&planner, topology)?;
         }
         let mut expected = Simulation::new(self, effects, topology, Scenario::default());
         expected.run()?;
@@ -195,6 +195,8 @@ impl<'p> Simulation<'p> {
             let phase = match self.program.next(&self.completed) {
                 NextAction::End(GraphOutcome::Succeeded) => break,
                 NextAction::End(GraphOutcome::Failed(reason)) => return Err(PlanError::Rejected(reason)),
+                // The workflow has made all its changes, even if it then fails.
+                NextAction::Graph(name) if name == VERIFY => break,
                 NextAction::Effect(effect) => self.apply_effect(effect),
                 NextAction::Graph(name) => {
                     let graph = self.program.graph(&self.completed, &self.topology, &mut ids)?;

@@ -1,11 +1,12 @@
-//! The heal workflow. An unhealthy instance runs its heal operations, and is reinstalled if it has none or they fail.
-//! A component or shared resource that cannot be healed fails the workflow instead.
+//! The heal workflow. An unhealthy instance runs its heal operations. If it has none or they fail, it is reinstalled
+//! with consent. The workflow repairs what it can, and then fails if an instance is left.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{Phase, PlanError, check, install_all, is_set, require_installed, uninstall_all};
+use super::consent::{self, has_resource};
+use super::{Phase, PlanError, VERIFY, check, is_set, reinstall, require_installed, uninstall_all};
 use crate::graph::{Graph, IdSource, OnFailure};
 use crate::lifecycle::{InstanceAction, build_lifecycle_graph, heal};
 use crate::topology::Topology;
@@ -18,19 +19,50 @@ const REINSTALL_INSTALL: &str = "reinstall-install";
 /// Repeats the failed heal operations of components and shared resources, once the other instances are healthy.
 const HEAL_COMPOSITION: &str = "heal-components";
 
-/// Returns whether a flag is on. These flags default to true, because older type definitions do not declare them.
-fn is_enabled_by_default(parameters: &Value, name: &str) -> bool {
-    parameters[name] != Value::Bool(false)
+/// Returns whether the request turns a flag off. Older type definitions do not declare the flags.
+fn is_turned_off(parameters: &Value, name: &str) -> bool {
+    parameters[name] == false
+}
+
+pub(super) fn named_instance(parameters: &Value) -> Option<&str> {
+    parameters["node_instance_id"].as_str().filter(|id| !id.is_empty())
 }
 
 pub(super) fn phases(parameters: &Value) -> Vec<&'static str> {
-    match (
-        is_set(parameters, "force_reinstall"),
-        is_enabled_by_default(parameters, "check_status"),
-    ) {
-        (true, _) => vec![REINSTALL_UNINSTALL, REINSTALL_INSTALL],
-        (false, true) => vec![CHECK, HEALING, REINSTALL_UNINSTALL, REINSTALL_INSTALL, HEAL_COMPOSITION],
-        (false, false) => vec![HEALING, REINSTALL_UNINSTALL, REINSTALL_INSTALL, HEAL_COMPOSITION],
+    if is_set(parameters, "force_reinstall") {
+        return vec![REINSTALL_UNINSTALL, REINSTALL_INSTALL, VERIFY];
+    }
+    let check = (!is_turned_off(parameters, "check_status")).then_some(CHECK);
+    let repairs = [
+        HEALING,
+        REINSTALL_UNINSTALL,
+        REINSTALL_INSTALL,
+        HEAL_COMPOSITION,
+        VERIFY,
+    ];
+    check.into_iter().chain(repairs).collect()
+}
+
+/// What the last status check or heal operation says about an instance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Health {
+    Healthy,
+    Unhealthy,
+    /// The check timed out or could not run.
+    Unknown,
+    Unchecked,
+}
+
+pub(super) fn health(topology: &Topology, id: &str) -> Health {
+    let status = &topology.check_results(id)["status"];
+    if status["ok"] == true {
+        Health::Healthy
+    } else if status["task"].is_null() {
+        Health::Unchecked
+    } else if status["unknown"] == true {
+        Health::Unknown
+    } else {
+        Health::Unhealthy
     }
 }
 
@@ -40,138 +72,185 @@ pub(super) fn graph(
     topology: &Topology,
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
-    let affected = affected(parameters, topology)?;
+    let planner = HealPlanner::new(parameters, completed, topology)?;
     if completed.is_empty() {
         require_installed("heal", topology)?;
     }
-    let phase = phases(parameters).get(completed.len()).copied().unwrap_or_default();
-    let mut check_parameters = serde_json::Map::new();
-    match phase {
+    match phases(parameters).get(completed.len()).copied().unwrap_or_default() {
         CHECK => {
-            check_parameters.insert("ignore_failure".into(), Value::Bool(true));
-            check::status(&check_parameters.into(), &affected, topology, ids)
+            let check_parameters = serde_json::json!({"ignore_failure": true});
+            check::status(&check_parameters, &planner.affected, topology, ids)
         }
         HEALING => {
-            let (to_heal, to_reinstall) = classify_unhealthy(parameters, &affected, topology);
-            check_reinstall_allowed(parameters, &to_reinstall)?;
-            let to_heal: Vec<&str> = to_heal.into_iter().collect();
+            let to_heal = planner.to_heal();
             build_lifecycle_graph(topology, &to_heal, InstanceAction::Keep, OnFailure::Ignore, ids, heal)
         }
         REINSTALL_UNINSTALL => {
-            let to_uninstall = to_reinstall(parameters, &affected, completed, topology);
-            check_reinstall_allowed(parameters, &to_uninstall)?;
-            check_outcomes_known(completed, topology)?;
-            let to_uninstall: Vec<&str> = to_uninstall.into_iter().collect();
-            let ignore_failure = is_enabled_by_default(parameters, "ignore_failure");
+            let to_uninstall = Vec::from_iter(planner.to_reinstall());
+            let ignore_failure = !is_turned_off(parameters, "ignore_failure");
             let graph = uninstall_all(topology, &to_uninstall, ignore_failure, ids)?;
             let graph = graph.with_installed_values(topology, |_| true);
+            let graph = graph.stopping_at_failed_deletes(topology, |_| true);
             Ok(graph.keeping_shared_deployments(|_| true))
         }
+        REINSTALL_INSTALL => reinstall::install_deleted(topology, &planner.uninstalled(), ids),
         HEAL_COMPOSITION => {
-            let reinstalled = completed.last().map(|phase| &phase.instances);
-            let mut failed = failed_to_heal(completed);
-            failed.retain(|id| topology.is_composition(id) && reinstalled.is_none_or(|all| !all.contains(*id)));
+            let uninstalled = BTreeSet::from_iter(planner.uninstalled());
+            let mut failed = planner.affected.clone();
+            failed.retain(|id| planner.has_failed_to_heal(id) && topology.is_composition(id));
+            failed.retain(|id| !uninstalled.contains(id));
             build_lifecycle_graph(topology, &failed, InstanceAction::Keep, OnFailure::Retry, ids, heal)
         }
-        _ => {
-            let removed = |id: &&str| completed.last().is_some_and(|phase| phase.instances.contains(*id));
-            let removed = affected.into_iter().filter(removed);
-            install_all(topology, &removed.collect::<Vec<_>>(), ids)
+        _ => planner.verify().map(|()| Graph::default()),
+    }
+}
+
+/// Selects the instances of each phase.
+struct HealPlanner<'p> {
+    parameters: &'p Value,
+    completed: &'p [Phase],
+    topology: &'p Topology,
+    named: Option<&'p str>,
+    /// The instances that the workflow examines.
+    affected: Vec<&'p str>,
+}
+
+impl<'p> HealPlanner<'p> {
+    /// A named instance is examined with its host and everything on that host, which may be the cause.
+    fn new(parameters: &'p Value, completed: &'p [Phase], topology: &'p Topology) -> Result<Self, PlanError> {
+        let named = named_instance(parameters);
+        let affected = match named {
+            None => topology.instance_ids().collect(),
+            Some(named) if !topology.has(named) => {
+                return Err(PlanError::Parameter(format!(
+                    "No node instance with id `{named}` was found"
+                )));
+            }
+            Some(named) if is_set(parameters, "force_reinstall") => topology.contained(&[named]),
+            Some(named) => topology.contained(&[topology.host_of(named).unwrap_or(named)]),
+        };
+        Ok(Self {
+            parameters,
+            completed,
+            topology,
+            named,
+            affected,
+        })
+    }
+
+    fn phase(&self, name: &str) -> Option<&'p Phase> {
+        self.completed.iter().find(|phase| phase.name == name)
+    }
+
+    fn select(&self, is_selected: impl Fn(&str) -> bool) -> Vec<&'p str> {
+        self.affected.iter().copied().filter(|id| is_selected(id)).collect()
+    }
+
+    fn can_heal(&self, id: &str) -> bool {
+        self.topology.operation(id, HEAL).is_some()
+    }
+
+    fn has_failed_to_heal(&self, id: &str) -> bool {
+        self.phase(HEALING)
+            .is_some_and(|phase| phase.ignored_failures.contains(id))
+    }
+
+    fn health(&self, id: &str) -> Health {
+        let has_unknown_outcome = |phase: &Phase| phase.unknown_outcomes.contains(id);
+        match health(self.topology, id) {
+            _ if self.phase(HEALING).is_some_and(has_unknown_outcome) => Health::Unknown,
+            _ if self.has_failed_to_heal(id) => Health::Unhealthy,
+            Health::Unchecked if self.named == Some(id) => Health::Unhealthy,
+            found => found,
         }
     }
-}
 
-/// Returns the named instance's host and everything that it contains, or all instances if none is named.
-fn affected<'t>(parameters: &Value, topology: &'t Topology) -> Result<Vec<&'t str>, PlanError> {
-    let Some(named) = parameters["node_instance_id"].as_str().filter(|id| !id.is_empty()) else {
-        return Ok(topology.instance_ids().collect());
-    };
-    if !topology.has(named) {
-        return Err(PlanError::Parameter(format!(
-            "No node instance with id `{named}` was found"
-        )));
+    fn to_heal(&self) -> Vec<&'p str> {
+        let to_reinstall = self.to_reinstall();
+        // A heal operation deletes nothing, so it runs on request even if the check could not.
+        let is_due = |id: &str| match self.health(id) {
+            Health::Unhealthy => true,
+            Health::Unknown => self.named == Some(id),
+            Health::Healthy | Health::Unchecked => false,
+        };
+        self.select(|id| is_due(id) && self.can_heal(id) && !to_reinstall.contains(id))
     }
-    Ok(topology.contained(&[topology.host_of(named).unwrap_or(named)]))
-}
 
-/// Returns whether an instance counts as healthy. If the parameters name an instance, only a passed status check
-/// counts. Otherwise an instance that was never checked is healthy too.
-pub(super) fn is_healthy(parameters: &Value, topology: &Topology, id: &str) -> bool {
-    let status = &topology.check_results(id)["status"];
-    let has_passed_check = status["ok"] == Value::Bool(true);
-    let is_named = parameters["node_instance_id"].as_str().is_some_and(|id| !id.is_empty());
-    has_passed_check || (status["task"].is_null() && !is_named)
-}
-
-/// Splits the unhealthy instances into those to heal and those to reinstall. The latter include all instances that they
-/// contain.
-fn classify_unhealthy<'t>(
-    parameters: &Value,
-    affected: &[&'t str],
-    topology: &'t Topology,
-) -> (BTreeSet<&'t str>, BTreeSet<&'t str>) {
-    let unhealthy: Vec<&str> = affected
-        .iter()
-        .copied()
-        .filter(|id| !is_healthy(parameters, topology, id))
-        .collect();
-    let (to_heal, without_heal): (Vec<&str>, Vec<&str>) = unhealthy
-        .into_iter()
-        .partition(|id| topology.operation(id, HEAL).is_some());
-    let to_reinstall: BTreeSet<&str> = topology.contained(&without_heal).into_iter().collect();
-    let to_heal = to_heal.into_iter().filter(|id| !to_reinstall.contains(id)).collect();
-    (to_heal, to_reinstall)
-}
-
-fn to_reinstall<'t>(
-    parameters: &Value,
-    affected: &[&'t str],
-    completed: &[Phase],
-    topology: &'t Topology,
-) -> BTreeSet<&'t str> {
-    if is_set(parameters, "force_reinstall") {
-        return affected.iter().copied().collect();
+    /// Returns the instances that only a reinstall can repair. A component is healed in its own deployment.
+    fn needing_reinstall(&self) -> Vec<&'p str> {
+        if is_set(self.parameters, "force_reinstall") {
+            return self.affected.clone();
+        }
+        let is_beyond_healing =
+            |id: &str| !self.can_heal(id) || self.has_failed_to_heal(id) && !self.topology.is_composition(id);
+        self.select(|id| self.health(id) == Health::Unhealthy && is_beyond_healing(id))
     }
-    let (_, mut found) = classify_unhealthy(parameters, affected, topology);
-    let mut failed = failed_to_heal(completed);
-    failed.retain(|id| !topology.is_composition(id));
-    found.extend(topology.contained(&failed));
-    found
-}
 
-fn failed_to_heal(completed: &[Phase]) -> Vec<&str> {
-    let healing = completed.iter().filter(|phase| phase.name == HEALING);
-    let failed = healing.flat_map(|phase| &phase.ignored_failures);
-    failed.map(String::as_str).collect()
-}
+    /// Returns those that have consent, with their contents.
+    fn to_reinstall(&self) -> BTreeSet<&'p str> {
+        let mut roots = self.needing_reinstall();
+        if roots.is_empty() || is_turned_off(self.parameters, "allow_reinstall") {
+            return BTreeSet::new();
+        }
+        let consent = consent::of_heal(self.parameters, self.topology);
+        roots.retain(|id| consent.covers_with_contents(id));
+        self.topology.contained(&roots).into_iter().collect()
+    }
 
-/// Refuses to reinstall an instance only because an operation has timed out.
-fn check_outcomes_known(completed: &[Phase], topology: &Topology) -> Result<(), PlanError> {
-    for phase in completed {
-        let is_decisive = |id: &&String| phase.name == HEALING || topology.operation(id, HEAL).is_none();
-        let mut timed_out = phase.ignored_timeouts.iter().filter(|id| !topology.is_composition(id));
-        if let Some(id) = timed_out.find(is_decisive) {
-            return Err(PlanError::Rejected(format!(
-                "the {} operation of instance {id} timed out, so its state is unknown; to reinstall it anyway, run \
-                 heal with force_reinstall",
-                phase.name
-            )));
+    fn uninstalled(&self) -> Vec<&'p str> {
+        let phase = self.phase(REINSTALL_UNINSTALL);
+        self.select(|id| phase.is_some_and(|phase| phase.instances.contains(id)))
+    }
+
+    /// Fails with everything that the workflow has not repaired.
+    fn verify(&self) -> Result<(), PlanError> {
+        let uninstalled = BTreeSet::from_iter(self.uninstalled());
+        let mut problems = Vec::new();
+        if let Err(error) = reinstall::require_deleted(self.topology, uninstalled.iter().copied()) {
+            problems.push(error.to_string());
+        }
+        let mut unrepaired = self.needing_reinstall();
+        unrepaired.retain(|id| !uninstalled.contains(id));
+        if !unrepaired.is_empty() {
+            problems.push(self.describe_unrepaired(&unrepaired));
+        }
+        // The last phase has repeated the heal operations of components, and it has succeeded.
+        let was_repeated = |id: &str| self.topology.is_composition(id) && self.has_failed_to_heal(id);
+        let unknown =
+            self.select(|id| self.health(id) == Health::Unknown && !uninstalled.contains(id) && !was_repeated(id));
+        if let Some(first) = unknown.first() {
+            problems.push(format!(
+                "the status check or heal operation of these instances timed out or could not run, so their state is \
+                 unknown: {}. Fix the cause that the log shows. To reinstall one anyway, run `{} -p \
+                 node_instance_id={first} -p force_reinstall=true`",
+                unknown.join(", "),
+                self.command()
+            ));
+        }
+        match problems.is_empty() {
+            true => Ok(()),
+            false => Err(PlanError::Rejected(problems.join("\n"))),
         }
     }
-    Ok(())
-}
 
-fn check_reinstall_allowed(parameters: &Value, instances: &BTreeSet<&str>) -> Result<(), PlanError> {
-    if instances.is_empty() || is_enabled_by_default(parameters, "allow_reinstall") {
-        return Ok(());
+    fn describe_unrepaired(&self, unrepaired: &[&str]) -> String {
+        let mut deleted = self.topology.contained(unrepaired);
+        deleted.retain(|id| has_resource(self.topology, id));
+        let effect = match deleted.is_empty() {
+            true => "A reinstall would delete nothing".to_owned(),
+            false => format!("A reinstall would delete: {}", deleted.join(", ")),
+        };
+        let selection = self.named.map(|id| format!(" -p node_instance_id={id}"));
+        format!(
+            "these instances are unhealthy, and were not reinstalled without consent: {}. {effect}. Give their nodes a \
+             `heal` operation that repairs them in place. To reinstall them instead, run `{}{} -p allow_reinstall=true`",
+            unrepaired.join(", "),
+            self.command(),
+            selection.unwrap_or_default()
+        )
     }
-    let named: Vec<&str> = instances.iter().copied().take(5).collect();
-    let more = match instances.len() - named.len() {
-        0 => String::new(),
-        more => format!(" (and {more} more)"),
-    };
-    Err(PlanError::Rejected(format!(
-        "allow_reinstall is false, but would need to reinstall instances: {}{more}",
-        named.join(", ")
-    )))
+
+    fn command(&self) -> String {
+        format!("cfy executions start heal -d {}", self.topology.deployment)
+    }
 }

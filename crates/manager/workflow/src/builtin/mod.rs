@@ -6,9 +6,11 @@
 
 mod agents;
 mod check;
+mod consent;
 mod execute;
 mod forecast;
 mod heal;
+mod reinstall;
 mod scale;
 mod update;
 mod update_pending;
@@ -19,6 +21,7 @@ use std::collections::{BTreeSet, HashSet};
 use conclave_types::OperationState;
 use serde_json::Value;
 
+pub use consent::{ALLOW_REINSTALL_LABEL, Consent};
 pub use forecast::{Action, Change, Effects, Forecast};
 pub use scale::Scaling;
 use update::UPDATE_OPERATIONS;
@@ -35,6 +38,8 @@ use crate::topology::Topology;
 const PLUGIN: &str = "default_workflows";
 const MODULE: &str = "cloudify.plugins.workflows.";
 const UPDATE: &str = "update";
+/// The last phase of a workflow that repairs what it can. It has no tasks, and its planning fails if something is left.
+const VERIFY: &str = "verify";
 
 /// A workflow of a deployment, with the parameters of an execution.
 #[derive(Debug, Clone, PartialEq)]
@@ -71,8 +76,8 @@ pub struct Phase {
     pub outcome: GraphOutcome,
     /// The instances for which a failure was ignored.
     pub ignored_failures: BTreeSet<String>,
-    /// The instances for which the ignored failure was a timeout.
-    pub ignored_timeouts: BTreeSet<String>,
+    /// The instances for which the ignored failure has an unknown outcome.
+    pub unknown_outcomes: BTreeSet<String>,
     /// The instances that the phase changed or was meant to change.
     pub instances: BTreeSet<String>,
     /// The changes of a deployment update. Set if the phase is one of the update's effects.
@@ -86,7 +91,7 @@ impl Phase {
             name: name.into(),
             outcome: GraphOutcome::Succeeded,
             ignored_failures: BTreeSet::new(),
-            ignored_timeouts: BTreeSet::new(),
+            unknown_outcomes: BTreeSet::new(),
             instances: BTreeSet::new(),
             difference: None,
         }
@@ -150,6 +155,29 @@ enum Kind {
     InstallNewAgents,
 }
 
+impl Kind {
+    fn of_function(function: &str) -> Option<Self> {
+        Some(match function {
+            "install" => Self::Install,
+            "uninstall" => Self::Uninstall,
+            "reinstall" => Self::Reinstall,
+            "start" => Self::Start,
+            "stop" => Self::Stop,
+            "restart" => Self::Restart,
+            "pull" => Self::Pull,
+            "execute_operation" => Self::ExecuteOperation,
+            "check_status" => Self::CheckStatus,
+            "check_drift" => Self::CheckDrift,
+            "auto_heal_reinstall_node_subgraph" => Self::Heal,
+            "rollback" => Self::Rollback,
+            "scale_entity" | "scale" => Self::Scale,
+            "validate_agents" => Self::ValidateAgents,
+            "install_new_agents" => Self::InstallNewAgents,
+            _ => return None,
+        })
+    }
+}
+
 /// A built-in workflow with the parameters of one execution.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Program {
@@ -162,25 +190,17 @@ impl Program {
     /// function with the same name is never used.
     pub fn find(call: WorkflowCall) -> Option<Self> {
         let function = call.function.strip_prefix(MODULE).filter(|_| call.plugin == PLUGIN)?;
-        let kind = match function {
-            "install" => Kind::Install,
-            "uninstall" => Kind::Uninstall,
-            "reinstall" => Kind::Reinstall,
-            "start" => Kind::Start,
-            "stop" => Kind::Stop,
-            "restart" => Kind::Restart,
-            "pull" => Kind::Pull,
-            "execute_operation" => Kind::ExecuteOperation,
-            "check_status" => Kind::CheckStatus,
-            "check_drift" => Kind::CheckDrift,
-            "auto_heal_reinstall_node_subgraph" => Kind::Heal,
-            "rollback" => Kind::Rollback,
-            "scale_entity" | "scale" => Kind::Scale,
-            "validate_agents" => Kind::ValidateAgents,
-            "install_new_agents" => Kind::InstallNewAgents,
-            _ => return None,
-        };
+        let kind = Kind::of_function(function)?;
         Some(Self { kind, call })
+    }
+
+    /// Returns the built-in workflow that a call runs, or that a plugin's workflow of the same name stands in for.
+    pub fn find_or_namesake(call: WorkflowCall) -> Option<Self> {
+        let namesake = match call.name.as_str() {
+            "heal" => Some(Kind::Heal),
+            name => Kind::of_function(name),
+        };
+        Self::find(call.clone()).or(namesake.map(|kind| Self { kind, call }))
     }
 
     /// Returns the deployment update workflow. Blueprints do not declare it; an update request starts it.
@@ -203,6 +223,7 @@ impl Program {
     /// Returns the names of the phases, in order.
     fn phases(&self) -> Vec<&str> {
         match self.kind {
+            Kind::Reinstall if self.flag("ignore_failure") => vec!["reinstall-uninstall", "reinstall-install", VERIFY],
             Kind::Reinstall => vec!["reinstall-uninstall", "reinstall-install"],
             Kind::Restart => vec!["stop", "start"],
             Kind::Heal => heal::phases(&self.call.parameters),
@@ -242,7 +263,7 @@ impl Program {
         {
             return NextAction::End(GraphOutcome::Failed(reason.clone()));
         }
-        let is_recursive = self.kind == Kind::Uninstall && self.flag("recursive");
+        let is_recursive = self.is_recursive();
         if is_recursive && completed.is_empty() {
             return NextAction::Effect(Effect::UninstallChildren);
         }
@@ -267,9 +288,11 @@ impl Program {
             Kind::Reinstall if is_first => {
                 let graph = uninstall_all(topology, &selected(), self.flag("ignore_failure"), ids)?;
                 let graph = graph.with_installed_values(topology, |_| true);
+                let graph = graph.stopping_at_failed_deletes(topology, |_| true);
                 Ok(graph.keeping_shared_deployments(|_| true))
             }
-            Kind::Reinstall => install_all(topology, &selected(), ids),
+            Kind::Reinstall if completed.len() == 1 => reinstall::install_deleted(topology, &selected(), ids),
+            Kind::Reinstall => reinstall::require_deleted(topology, selected()).map(|()| Graph::default()),
             Kind::Rollback if is_first => {
                 let mut incomplete = selected();
                 incomplete.retain(|id| INCOMPLETE_STATES.contains(&topology.state_of(id)));
@@ -357,6 +380,22 @@ impl Program {
         scale::requested_scaling(&self.call.parameters, topology, groups)
     }
 
+    /// Returns whether the workflow's purpose is to uninstall what it selects, whatever the instances' states are.
+    pub fn uninstalls(&self) -> bool {
+        matches!(self.kind, Kind::Uninstall | Kind::Reinstall)
+    }
+
+    /// Returns whether the workflow can take the deployment away from those that depend on it, even if it deletes
+    /// nothing.
+    pub fn interrupts_service(&self) -> bool {
+        self.uninstalls() || matches!(self.kind, Kind::Stop | Kind::Heal | Kind::Update)
+    }
+
+    /// Returns whether the workflow uninstalls the child deployments first.
+    pub fn is_recursive(&self) -> bool {
+        self.kind == Kind::Uninstall && self.flag("recursive")
+    }
+
     pub fn is_heal(&self) -> bool {
         self.kind == Kind::Heal
     }
@@ -396,6 +435,7 @@ fn require_installed(workflow: &str, topology: &Topology) -> Result<(), PlanErro
 }
 
 fn install_all(topology: &Topology, selected: &[&str], ids: &mut dyn IdSource) -> Result<Graph, PlanError> {
+    reinstall::require_deleted(topology, selected.iter().copied())?;
     build_lifecycle_graph(
         topology,
         selected,

@@ -3,13 +3,14 @@
 //! During the update, the added and the removed instances both exist. A failed update is rolled back: the deployment
 //! returns to its previous state, and the instances that were running before run again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::update_selection::{Drift, PhasePlanner, has_drift_check, reinstalls_on_failure};
-use super::{Effect, NextAction, Phase, PlanError, check, install_all, is_set, uninstall_all};
+use super::consent::has_resource;
+use super::update_selection::{Drift, PhasePlanner, forbids_reinstall_on_failure, has_drift_check};
+use super::{Effect, NextAction, Phase, PlanError, check, install_all, is_set, reinstall, uninstall_all};
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, OnFailure};
 use crate::lifecycle::{
@@ -123,26 +124,23 @@ fn rollback_actions() -> [NextAction; 7] {
 fn failure(parameters: &Value, phase: &Phase) -> Option<String> {
     match &phase.outcome {
         GraphOutcome::Failed(reason) => Some(reason.clone()),
-        GraphOutcome::Succeeded
-            if [STATUS, HEAL, UPDATE].contains(&&*phase.name) && !phase.ignored_timeouts.is_empty() =>
-        {
-            let timed_out = Vec::from_iter(phase.ignored_timeouts.iter().map(String::as_str)).join(", ");
+        GraphOutcome::Succeeded if phase.name == HEAL && !phase.unknown_outcomes.is_empty() => {
+            let unknown = Vec::from_iter(phase.unknown_outcomes.iter().map(String::as_str)).join(", ");
             Some(format!(
-                "the {} operation of these instances timed out, so their state is unknown: {timed_out}",
-                phase.name
+                "the heal operation of these instances timed out or could not run, so their state is unknown: {unknown}"
             ))
         }
-        GraphOutcome::Succeeded if phase.name == UPDATE => update_operation_failure(parameters, phase),
+        // Otherwise, the next phase finds out from the topology whether the failed instances are reinstalled.
+        GraphOutcome::Succeeded if phase.name == UPDATE && forbids_reinstall_on_failure(parameters) => {
+            update_operation_failure(parameters, phase)
+        }
         GraphOutcome::Succeeded => None,
     }
 }
 
-/// Returns the reason why failed `update` operations fail the update, unless their instances may be reinstalled.
+/// Describes the failed `update` operations of instances that are not reinstalled.
 fn update_operation_failure(parameters: &Value, phase: &Phase) -> Option<String> {
     let first = phase.ignored_failures.first()?;
-    if reinstalls_on_failure(parameters) {
-        return None;
-    }
     let failed = failed_instances(phase);
     if is_set(parameters, "skip_reinstall") {
         return Some(format!(
@@ -163,21 +161,44 @@ fn failed_instances(phase: &Phase) -> String {
 
 const NOT_APPLIED: &str = "The changes are stored but not applied; a later install or update applies them";
 
-/// Rejects an update if an instance would keep running with the former values of its inputs.
-pub(super) fn reject_unapplied_inputs(planner: &PhasePlanner<'_>, topology: &Topology) -> Result<(), PlanError> {
-    let unapplied = Vec::from_iter(planner.left_unchanged(topology));
-    let Some(first) = unapplied
-        .first()
-        .filter(|_| !is_set(planner.parameters, "skip_reinstall"))
-    else {
+/// Rejects an update that can apply a change only through a reinstall to which the user has not consented.
+pub(super) fn require_consent(planner: &PhasePlanner<'_>, topology: &Topology) -> Result<(), PlanError> {
+    let withheld = planner.withheld_reinstalls(topology);
+    // New versions of plugins apply to the next operation.
+    if withheld.is_empty() || planner.is_plugins_update() {
         return Ok(());
-    };
+    }
+    let mut deleted = planner.with_contents(topology, withheld.clone());
+    deleted.retain(|id| has_resource(topology, id));
+    let options = Vec::from_iter(
+        reinstall_names(topology, &withheld)
+            .iter()
+            .map(|name| format!("-r {name}")),
+    );
     Err(PlanError::Rejected(format!(
-        "these instances use a changed input, but have no update operation that applies it: {}. Repeat the update \
-         with `--reinstall-list {first}` to uninstall an instance and install it again, or with `--skip-reinstall` to \
-         store the inputs without applying them",
-        unapplied.join(", ")
+        "only a reinstall can apply the changes of these instances: {}. It would delete: {}. Nothing was changed. Give \
+         their nodes an `update` operation that applies the changes in place. To reinstall them instead, repeat your \
+         command with these options: `cfy deployments update {} {}`. With `--skip-reinstall`, the changes are only \
+         stored",
+        Vec::from_iter(withheld).join(", "),
+        Vec::from_iter(deleted).join(", "),
+        topology.deployment,
+        options.join(" ")
     )))
+}
+
+/// Returns the values of `reinstall_list` that select these instances. A node stands for all of its several instances.
+pub(super) fn reinstall_names<'t>(topology: &'t Topology, instances: &BTreeSet<&'t str>) -> BTreeSet<&'t str> {
+    let mut by_node = BTreeMap::<&str, Vec<&str>>::new();
+    for id in topology.instance_ids() {
+        by_node.entry(topology.node_of(id)).or_default().push(id);
+    }
+    by_node.retain(|_, all| all.len() > 1 && all.iter().all(|id| instances.contains(id)));
+    let name_of = |id: &&'t str| match topology.node_of(id) {
+        node if by_node.contains_key(node) => node,
+        _ => *id,
+    };
+    instances.iter().map(name_of).collect()
 }
 
 /// Returns the index of the first rollback phase and the reason for the rollback, if there is one.
@@ -210,6 +231,12 @@ pub(super) fn next(parameters: &Value, completed: &[Phase]) -> NextAction {
         GraphOutcome::Succeeded if phase.name == ROLLBACK_UPDATE && !phase.ignored_failures.is_empty() => {
             Some(format!(
                 "\nThese instances failed to apply the previous values, and may be partly updated: {}",
+                failed_instances(phase)
+            ))
+        }
+        GraphOutcome::Succeeded if phase.name == ROLLBACK_UNINSTALL && !phase.ignored_failures.is_empty() => {
+            Some(format!(
+                "\nThe uninstall of these instances had failures, and one whose `delete` failed is not created again: {}",
                 failed_instances(phase)
             ))
         }
@@ -272,14 +299,38 @@ pub(super) fn graph(
                 _ => Ok(graph.reverting_components()),
             }
         }
-        UNINSTALL => uninstall_all(&visible, &selected, ignore_failure, ids).map(with_installed_values),
-        REINSTALL_UNINSTALL | ROLLBACK_UNINSTALL => {
-            let graph = uninstall_all(&visible, &selected, ignore_failure || name == ROLLBACK_UNINSTALL, ids)?;
-            let graph = with_installed_values(graph);
-            Ok(graph.keeping_shared_deployments(|id| planner.difference.started.contains(id)))
+        UNINSTALL => {
+            // A rollback installs these instances again.
+            let graph = uninstall_all(&visible, &selected, ignore_failure, ids)?;
+            Ok(with_installed_values(graph).stopping_at_failed_deletes(topology, |_| true))
         }
+        REINSTALL_UNINSTALL | ROLLBACK_UNINSTALL => {
+            if name == REINSTALL_UNINSTALL {
+                require_failed_are_reinstalled(parameters, completed, &selected)?;
+            }
+            let is_installed_again = |id: &str| planner.difference.started.contains(id);
+            let graph = uninstall_all(&visible, &selected, ignore_failure || name == ROLLBACK_UNINSTALL, ids)?;
+            let graph = with_installed_values(graph).stopping_at_failed_deletes(topology, is_installed_again);
+            Ok(graph.keeping_shared_deployments(is_installed_again))
+        }
+        ROLLBACK_INSTALL => reinstall::install_deleted(&visible, &selected, ids),
         _ => install_all(&visible, &selected, ids),
     }
+}
+
+/// Fails the update if an instance whose `update` operation has failed is not among those that are reinstalled.
+fn require_failed_are_reinstalled(
+    parameters: &Value,
+    completed: &[Phase],
+    reinstalled: &[&str],
+) -> Result<(), PlanError> {
+    let Some(mut phase) = completed.iter().find(|phase| phase.name == UPDATE).cloned() else {
+        return Ok(());
+    };
+    for id in reinstalled {
+        phase.ignored_failures.remove(*id);
+    }
+    update_operation_failure(parameters, &phase).map_or(Ok(()), |reason| Err(PlanError::Rejected(reason)))
 }
 
 /// Plans the update operations. The failure of a component or shared resource fails the graph. Any other failure is

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::heal::{HEAL as HEAL_OPERATION, is_healthy};
+use super::consent::{self, is_disposable};
+use super::heal::{HEAL as HEAL_OPERATION, Health, health};
 use super::update::{
     DRIFT, ESTABLISH, HEAL, INSTALL, Link, REINSTALL_INSTALL, REINSTALL_UNINSTALL, ROLLBACK_DEPENDENTS,
     ROLLBACK_ESTABLISH, ROLLBACK_INSTALL, ROLLBACK_UNINSTALL, ROLLBACK_UNLINK, ROLLBACK_UPDATE, STATUS, UNINSTALL,
@@ -29,11 +30,9 @@ fn has_update_operation(topology: &Topology, id: &str) -> bool {
         .any(|name| topology.operation(id, name).is_some())
 }
 
-/// Returns whether an instance that cannot be updated or healed is reinstalled. The parameter is absent if the
-/// cluster's setting allows that, and in executions that version 0.4 has started.
-pub(super) fn reinstalls_on_failure(parameters: &Value) -> bool {
-    let has_consent = parameters["reinstall_on_failure"].as_bool().unwrap_or(true);
-    has_consent && !is_set(parameters, "skip_reinstall")
+/// Returns whether the request rules out the reinstall of an instance that cannot be updated or healed.
+pub(super) fn forbids_reinstall_on_failure(parameters: &Value) -> bool {
+    parameters["reinstall_on_failure"] == false || is_set(parameters, "skip_reinstall")
 }
 
 /// The way in which an instance differs from the blueprint.
@@ -182,7 +181,7 @@ impl<'p> PhasePlanner<'p> {
             .collect()
     }
 
-    fn with_contents<'t>(&self, topology: &'t Topology, roots: BTreeSet<&str>) -> BTreeSet<&'t str> {
+    pub(super) fn with_contents<'t>(&self, topology: &'t Topology, roots: BTreeSet<&str>) -> BTreeSet<&'t str> {
         let kept = self.kept(topology);
         let roots: Vec<&str> = roots.into_iter().collect();
         let contained = topology.contained(&roots).into_iter();
@@ -192,28 +191,68 @@ impl<'p> PhasePlanner<'p> {
     /// Returns the instances that the update reinstalls according to the completed phases, each with the reason.
     pub(super) fn reinstall_reasons<'t>(&self, topology: &'t Topology) -> BTreeMap<&'t str, &'static str> {
         let mut reasons = self.planned_reinstalls(topology);
-        if !self.is_on("skip_reinstall") {
-            let failed = self.phase(UPDATE).map(|phase| &phase.ignored_failures);
-            let has_failed = |id: &&str| failed.is_some_and(|failed| failed.contains(*id));
-            let mut unrepaired = self.unhealed(topology);
-            unrepaired.extend(
-                topology
-                    .instance_ids()
-                    .filter(|id| has_failed(id) && !topology.is_composition(id)),
-            );
-            for id in unrepaired {
-                reasons.entry(id).or_insert("It could not be healed or updated.");
-            }
+        let mut unrepaired = self.unhealed(topology);
+        unrepaired.extend(self.reinstalled_on_failure(topology, self.failed_in(UPDATE, topology)));
+        for id in unrepaired {
+            reasons.entry(id).or_insert("It could not be healed or updated.");
         }
         let reinstalled = self.with_contents(topology, reasons.keys().copied().collect());
         let reason_of = |id| (id, reasons.get(id).copied().unwrap_or(CONTAINER_IS_REINSTALLED));
         reinstalled.into_iter().map(reason_of).collect()
     }
 
+    pub(super) fn selected_for_reinstall(&self) -> BTreeSet<&'p str> {
+        let selected = self.parameters["reinstall_list"].as_array().into_iter().flatten();
+        selected.filter_map(Value::as_str).collect()
+    }
+
+    /// Returns the instances whose own operations have reported a failure in a phase. A component's failure fails the
+    /// update instead.
+    fn failed_in<'t>(&self, name: &str, topology: &'t Topology) -> BTreeSet<&'t str> {
+        let Some(phase) = self.phase(name) else {
+            return BTreeSet::new();
+        };
+        let has_failed = |id: &&str| phase.ignored_failures.contains(*id) && !phase.unknown_outcomes.contains(*id);
+        let failed = topology.instance_ids().filter(has_failed);
+        failed.filter(|id| !topology.is_composition(id)).collect()
+    }
+
+    /// Returns the instances whose status check, heal operation or update operation has failed.
+    pub(super) fn failed<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+        let phases = [STATUS, HEAL, UPDATE].into_iter();
+        phases.flat_map(|name| self.failed_in(name, topology)).collect()
+    }
+
+    /// Returns those of the failed instances that the request or the deployment's label lets the update reinstall.
+    fn reinstalled_on_failure<'t>(&self, topology: &'t Topology, mut failed: BTreeSet<&'t str>) -> BTreeSet<&'t str> {
+        if failed.is_empty() || forbids_reinstall_on_failure(self.parameters) {
+            return BTreeSet::new();
+        }
+        let consent = consent::of_update(self, topology);
+        failed.retain(|id| self.is_on("reinstall_on_failure") || is_disposable(topology, id));
+        failed.retain(|id| consent.covers_with_contents(id));
+        failed
+    }
+
     /// Returns the instances that are reinstalled without an attempt to update them, but not those that they contain.
     fn planned_reinstalls<'t>(&self, topology: &'t Topology) -> BTreeMap<&'t str, &'static str> {
-        let selected = self.parameters["reinstall_list"].as_array().into_iter().flatten();
-        let selected = BTreeSet::from_iter(selected.filter_map(Value::as_str));
+        let mut wanted = self.wanted_reinstalls(topology);
+        if !wanted.is_empty() {
+            let consent = consent::of_update(self, topology);
+            wanted.retain(|id, _| consent.covers_with_contents(id));
+        }
+        wanted
+    }
+
+    /// Returns the instances that only a reinstall can bring up to date, and that lack the consent to one.
+    pub(super) fn withheld_reinstalls<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+        let planned = self.planned_reinstalls(topology);
+        let wanted = self.wanted_reinstalls(topology).into_keys();
+        wanted.filter(|id| !planned.contains_key(id)).collect()
+    }
+
+    fn wanted_reinstalls<'t>(&self, topology: &'t Topology) -> BTreeMap<&'t str, &'static str> {
+        let selected = self.selected_for_reinstall();
         let reason_of = |id: &str| match self.drift(topology, id) {
             _ if selected.contains(id) => Some("It was selected for reinstall."),
             // The update operation of a component then reports that it cannot apply the change.
@@ -235,21 +274,12 @@ impl<'p> PhasePlanner<'p> {
             .collect()
     }
 
-    fn is_plugins_update(&self) -> bool {
+    pub(super) fn is_plugins_update(&self) -> bool {
         !self.parameters["plugins_update_id"].is_null()
     }
 
     fn has_changed(&self, id: &str) -> bool {
         self.difference.changed.contains(id) || self.difference.with_changed_inputs.contains(id)
-    }
-
-    /// Returns whether only a reinstall can apply a changed input, and Cloudify might not reinstall the instance. That
-    /// is the case if the instance reads the input only at run time, or has a drift check.
-    fn needs_consent(&self, topology: &Topology, id: &str) -> bool {
-        let is_checked = !self.is_on("skip_drift_check") && has_drift_check(topology, id);
-        let is_uncertain = is_checked || !self.difference.changed.contains(id);
-        let can_apply = has_update_operation(topology, id) || self.is_on("force_reinstall");
-        self.difference.with_changed_inputs.contains(id) && is_uncertain && !can_apply
     }
 
     /// Returns the changed instances that the update neither updates nor reinstalls. It does not depend on any check.
@@ -283,7 +313,7 @@ impl<'p> PhasePlanner<'p> {
         let has_own_result = is_checked && has_drift_check(topology, id) && own["ok"] != false;
         // An update of plugins changes no value, so the check knows better.
         let is_overruled = self.is_plugins_update() && has_own_result;
-        let has_change = self.has_changed(id) && !is_overruled && !self.needs_consent(topology, id);
+        let has_change = self.has_changed(id) && !is_overruled;
         let mut of_relationships = ["source", "target"].iter().flat_map(|end| {
             let found = found[format!("{end}_relationships_configuration_drift")].as_object();
             found.into_iter().flat_map(serde_json::Map::values)
@@ -328,7 +358,7 @@ impl<'p> PhasePlanner<'p> {
             return BTreeSet::new();
         }
         let checked = self.checked(topology).into_iter();
-        let unhealthy = checked.filter(|id| !is_healthy(&Value::Null, topology, id));
+        let unhealthy = checked.filter(|id| health(topology, id) == Health::Unhealthy);
         unhealthy
             .filter(|id| topology.operation(id, HEAL_OPERATION).is_some() == can_heal)
             .collect()
@@ -337,16 +367,9 @@ impl<'p> PhasePlanner<'p> {
     /// Returns the unhealthy instances that are reinstalled because they have no heal operation, or because their heal
     /// failed. Without consent to that, they run their update operations, which may repair them.
     fn unhealed<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
-        if !reinstalls_on_failure(self.parameters) {
-            return BTreeSet::new();
-        }
         let mut unhealed = self.unhealthy(topology, false);
-        let failed = self.phase(HEAL).map(|phase| &phase.ignored_failures);
-        let failed = topology
-            .instance_ids()
-            .filter(|id| failed.is_some_and(|failed| failed.contains(*id)));
-        unhealed.extend(failed.filter(|id| !topology.is_composition(id)));
-        unhealed
+        unhealed.extend(self.failed_in(HEAL, topology));
+        self.reinstalled_on_failure(topology, unhealed)
     }
 }
 

@@ -59,7 +59,7 @@ impl Engine {
         for mut task in graph.tasks {
             if finished.contains(&task.id) {
                 if task.state == OperationState::Failed {
-                    self.note_ignored_failure(instance(&task), task.has_timed_out);
+                    self.note_ignored_failure(instance(&task), task.has_unknown_outcome);
                 }
                 continue;
             }
@@ -84,7 +84,7 @@ impl Engine {
                     TaskKind::Operation(call) => report::summary(call, &reason),
                     _ => reason,
                 };
-                failed.push((task.parent, reason, task.has_timed_out));
+                failed.push((task.parent, reason, task.has_unknown_outcome));
             } else if !matches!(task.kind, TaskKind::Subgraph(_)) {
                 if task.state == OperationState::Started {
                     self.interrupted.insert(task.id);
@@ -99,12 +99,12 @@ impl Engine {
                 entry.open = members.len();
             }
         }
-        for (parent, reason, is_timeout) in failed {
+        for (parent, reason, is_outcome_unknown) in failed {
             match parent.and_then(|parent| self.tasks.get_mut(&parent)) {
                 None => self.errors.push(reason),
                 Some(subgraph) => {
                     subgraph.failure.get_or_insert(reason);
-                    subgraph.task.has_timed_out |= is_timeout;
+                    subgraph.task.has_unknown_outcome |= is_outcome_unknown;
                 }
             }
         }

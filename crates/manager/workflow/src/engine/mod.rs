@@ -15,6 +15,7 @@ use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use conclave_types::{OperationId, OperationState};
 use serde_json::Value;
 
+use crate::builtin::Consent;
 use crate::graph::{Graph, IdSource, Milestone, OperationTask, Task, TaskKind};
 use crate::report;
 use crate::topology::Topology;
@@ -62,12 +63,12 @@ pub struct Engine {
     first_failure_ms: Option<i64>,
     /// The instances for which a failure was ignored.
     ignored_failures: BTreeSet<String>,
-    /// The instances for which the ignored failure was a timeout.
-    ignored_timeouts: BTreeSet<String>,
+    /// The instances for which the ignored failure has an unknown outcome.
+    unknown_outcomes: BTreeSet<String>,
     /// The topology for planning lifecycle retries.
     topology: Topology,
-    /// New tasks to record with the next step.
-    added: Vec<Task>,
+    /// The instances that a lifecycle retry may uninstall.
+    consent: Consent,
 }
 
 impl Engine {
@@ -87,9 +88,9 @@ impl Engine {
             errors: Vec::new(),
             first_failure_ms: None,
             ignored_failures: BTreeSet::new(),
-            ignored_timeouts: BTreeSet::new(),
+            unknown_outcomes: BTreeSet::new(),
             topology: Topology::default(),
-            added: Vec::new(),
+            consent: Consent::default(),
         };
         engine.load(graph);
         engine
@@ -150,14 +151,14 @@ impl Engine {
         &self.ignored_failures
     }
 
-    /// Returns the instances for which the ignored failure was a timeout.
-    pub fn ignored_timeouts(&self) -> &BTreeSet<String> {
-        &self.ignored_timeouts
+    /// Returns the instances for which the ignored failure has an unknown outcome.
+    pub fn unknown_outcomes(&self) -> &BTreeSet<String> {
+        &self.unknown_outcomes
     }
 
-    fn note_ignored_failure(&mut self, instance: Option<String>, is_timeout: bool) {
-        if is_timeout {
-            self.ignored_timeouts.extend(instance.clone());
+    fn note_ignored_failure(&mut self, instance: Option<String>, is_outcome_unknown: bool) {
+        if is_outcome_unknown {
+            self.unknown_outcomes.extend(instance.clone());
         }
         self.ignored_failures.extend(instance);
     }
@@ -179,10 +180,7 @@ impl Engine {
     /// Advances the graph until it needs another operation's result, or until the step reaches the size limit for one
     /// transaction.
     pub fn advance(&mut self, now_ms: i64, ids: &mut dyn IdSource) -> Step {
-        let mut step = Step {
-            retries: std::mem::take(&mut self.added),
-            ..Step::default()
-        };
+        let mut step = Step::default();
         if !self.errors.is_empty() {
             self.first_failure_ms.get_or_insert(now_ms);
         }
@@ -306,7 +304,7 @@ impl Engine {
         };
         if call.until_true && is_falsy(&result) {
             let failure = Failure {
-                is_timeout: false,
+                is_outcome_unknown: false,
                 kind: FailureKind::Retry,
                 retry_after: None,
                 text: "not yet".into(),
@@ -366,11 +364,15 @@ impl Engine {
             }
             None => {
                 let message = Value::String(failure.text.clone());
-                step.check_results.extend(check_result(call, false, &message, now_ms));
+                let mut result = check_result(call, false, &message, now_ms);
+                if let Some(result) = result.as_mut().filter(|_| failure.is_outcome_unknown) {
+                    result.value["unknown"] = true.into();
+                }
+                step.check_results.extend(result);
                 self.fail(
                     id,
                     report::failure_text(call, failure),
-                    failure.is_timeout,
+                    failure.is_outcome_unknown,
                     now_ms,
                     step,
                 );
@@ -380,13 +382,13 @@ impl Engine {
     }
 
     /// Handles a failure that will not be retried.
-    fn fail(&mut self, id: OperationId, reason: String, is_timeout: bool, now_ms: i64, step: &mut Step) {
+    fn fail(&mut self, id: OperationId, reason: String, is_outcome_unknown: bool, now_ms: i64, step: &mut Step) {
         let Some(entry) = self.tasks.get_mut(&id) else { return };
         entry.task.state = OperationState::Failed;
         if entry.task.on_failure.is_ignored() {
             step.events.extend(report::failure_ignored(&entry.task));
             let instance = instance(&entry.task);
-            self.note_ignored_failure(instance, is_timeout);
+            self.note_ignored_failure(instance, is_outcome_unknown);
             self.abandon(id);
             return self.remove(id, step);
         }
@@ -397,7 +399,7 @@ impl Engine {
         };
         if let Some(subgraph) = self.tasks.get_mut(&parent) {
             subgraph.failure.get_or_insert(reason);
-            subgraph.task.has_timed_out |= is_timeout;
+            subgraph.task.has_unknown_outcome |= is_outcome_unknown;
         }
         // Tasks of the failed subgraph that have not started never will.
         for member in self.members.get(&parent).into_iter().flatten() {
@@ -438,7 +440,7 @@ impl Engine {
         let (Some(reason), true, parent) = (entry.failure.clone(), is_idle, entry.task.parent) else {
             return;
         };
-        let is_timeout = entry.task.has_timed_out;
+        let is_outcome_unknown = entry.task.has_unknown_outcome;
         let next = self.plan_lifecycle_retry(id, ids);
         let state = if next.is_some() {
             OperationState::Rescheduled
@@ -449,7 +451,7 @@ impl Engine {
             task: id,
             state,
             result: None,
-            error: Some(serde_json::json!({"message": reason, "is_timeout": is_timeout})),
+            error: Some(serde_json::json!({"message": reason, "is_timeout": is_outcome_unknown})),
         });
         self.count_running(parent, -1);
         match next {
@@ -458,7 +460,7 @@ impl Engine {
                 self.replace_subgraph(id, next);
             }
             None => {
-                self.fail(id, reason, is_timeout, now_ms, step);
+                self.fail(id, reason, is_outcome_unknown, now_ms, step);
                 self.finish_failed_subgraph(parent, now_ms, ids, step);
             }
         }

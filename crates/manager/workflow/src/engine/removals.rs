@@ -1,4 +1,4 @@
-//! Lets the caller keep a graph from removing instances (docs/applications/organizing.md#deletion-protection).
+//! Lets the caller keep a graph from removing instances (docs/applications/workflows.md#what-deletes-my-resources).
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ impl Engine {
 
     /// Returns whether the graph removes an instance, or may gain a task that does.
     pub fn may_remove_instances(&self) -> bool {
-        self.needs_topology() || self.tasks.values().any(|entry| entry.task.removed_instance().is_some())
+        self.retries_lifecycles() || self.tasks.values().any(|entry| entry.task.removed_instance().is_some())
     }
 
     /// Disables lifecycle retries, which uninstall an instance before they install it again.

@@ -1,11 +1,11 @@
-//! Plans the tasks that are added while a graph runs: operation retries, lifecycle retries, and the cleanup before an
-//! install resumes.
+//! Plans the tasks that are added while a graph runs: operation retries and lifecycle retries.
 
 use conclave_types::{OperationId, OperationState};
 
 use super::{Engine, Failure, FailureKind};
-use crate::graph::{IdSource, Lifecycle, OnFailure, OperationTask, Task, TaskKind};
-use crate::lifecycle::{incomplete_operation, plan_resume_cleanup, retry_lifecycle};
+use crate::builtin::Consent;
+use crate::graph::{IdSource, OnFailure, OperationTask, Task, TaskKind};
+use crate::lifecycle::retry_lifecycle;
 use crate::topology::Topology;
 
 /// The longest delay before a retry.
@@ -39,7 +39,6 @@ impl Engine {
         let next = OperationTask {
             retry_number: call.retry_number + if is_waiting { 0 } else { 1 },
             retried_task: Some(task.id),
-            is_reset: false,
             execute_after_ms: now_ms + ((seconds * 1000.0) as i64).min(MAX_RETRY_DELAY_MS),
             ..call.clone()
         };
@@ -49,7 +48,7 @@ impl Engine {
             dependencies: Vec::new(),
             state: OperationState::Pending,
             failure: None,
-            has_timed_out: false,
+            has_unknown_outcome: false,
             ..task.clone()
         })
     }
@@ -80,62 +79,15 @@ impl Engine {
         }
     }
 
-    /// Returns whether the caller must call [`Self::set_topology`] before it advances the engine.
-    pub fn needs_topology(&self) -> bool {
-        let is_reset = |id| self.operation(id).is_some_and(|call| call.is_reset);
-        self.settings.lifecycle_retries != 0 || self.tasks.keys().any(|id| is_reset(*id))
+    /// Returns whether the caller must call [`Self::enable_lifecycle_retries`] before it advances the engine.
+    pub fn retries_lifecycles(&self) -> bool {
+        self.settings.lifecycle_retries != 0
     }
 
-    /// Sets the deployment's current topology. If a user resumed an install that failed during an operation, this adds
-    /// tasks that clean up the partial work before the operation runs again.
-    pub fn set_topology(&mut self, topology: Topology, ids: &mut dyn IdSource) {
+    /// Sets the deployment's current topology, and the instances that a lifecycle retry may uninstall.
+    pub fn enable_lifecycle_retries(&mut self, topology: Topology, consent: Consent) {
         self.topology = topology;
-        for (operation, instance) in self.incomplete_operations() {
-            let tasks = plan_resume_cleanup(&self.topology, &instance, operation, ids).tasks;
-            let Some(first) = tasks.first().map(|task| task.id) else {
-                continue;
-            };
-            self.ready.retain(|ready| *ready != operation);
-            if let Some(entry) = self.tasks.get_mut(&operation) {
-                entry.blockers += 1;
-            }
-            self.added.extend(tasks.iter().cloned());
-            self.add_subgraph(tasks);
-            self.dependents.entry(first).or_default().push(operation);
-            self.make_ready(first);
-        }
-    }
-
-    /// Returns the operations that are about to rerun on an instance where they were left incomplete.
-    fn incomplete_operations(&self) -> Vec<(OperationId, String)> {
-        let is_awaited = |id: OperationId| {
-            let mut subgraphs = self.tasks.values().filter_map(|entry| match &entry.task.kind {
-                TaskKind::Subgraph(subgraph) => subgraph.precedes,
-                _ => None,
-            });
-            subgraphs.any(|next| next == id)
-        };
-        let is_install = |parent: Option<OperationId>| match parent.and_then(|id| Some(&self.tasks.get(&id)?.task.kind))
-        {
-            Some(TaskKind::Subgraph(subgraph)) => subgraph.lifecycle == Some(Lifecycle::Install),
-            _ => false,
-        };
-        let mut found = Vec::new();
-        for (id, entry) in &self.tasks {
-            let TaskKind::Operation(call) = &entry.task.kind else {
-                continue;
-            };
-            if call.is_reset
-                && !self.interrupted.contains(id)
-                && is_install(entry.task.parent)
-                && incomplete_operation(&self.topology, &call.instance).as_ref() == Some(&call.operation)
-                && !is_awaited(*id)
-            {
-                found.push((*id, call.instance.clone()));
-            }
-        }
-        found.sort_unstable();
-        found
+        self.consent = consent;
     }
 
     /// Returns the tasks for retrying a lifecycle subgraph, if any retries remain. The first task is the new subgraph.
@@ -150,7 +102,8 @@ impl Engine {
         let lifecycle = subgraph
             .lifecycle
             .filter(|_| has_retries_left && is_known && task.on_failure == OnFailure::Retry)?;
-        Some(retry_lifecycle(&self.topology, (id, subgraph), lifecycle, ids).tasks)
+        let may_uninstall = self.consent.covers(&subgraph.instance);
+        Some(retry_lifecycle(&self.topology, (id, subgraph), lifecycle, may_uninstall, ids).tasks)
     }
 
     /// Replaces a failed subgraph with its retry. Tasks that waited for the failed subgraph, or for one of its

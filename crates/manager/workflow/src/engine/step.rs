@@ -36,8 +36,8 @@ pub enum FailureKind {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Failure {
     pub kind: FailureKind,
-    /// Whether the operation was killed after its timeout.
-    pub is_timeout: bool,
+    /// Whether the failure says nothing about the resource, because the operation timed out or could not run.
+    pub is_outcome_unknown: bool,
     /// Seconds until the next attempt, if the operation specified a delay.
     pub retry_after: Option<f64>,
     /// `<Type>: <message>`.
@@ -69,7 +69,7 @@ pub struct InstanceStateChange {
 pub struct CheckResult {
     /// The location where the result is stored.
     pub location: CheckResultLocation,
-    /// An object with the keys `ok`, `timestamp`, `task` and `result`.
+    /// An object with the keys `ok`, `timestamp`, `task` and `result`, and `unknown` if the check could not run.
     pub value: Value,
 }
 

@@ -21,7 +21,7 @@ use crate::topology::Topology;
 pub(crate) use agent::AGENT;
 pub(crate) use heal::heal;
 pub(crate) use install::install;
-pub(crate) use retry::{incomplete_operation, plan_resume_cleanup, retry_lifecycle};
+pub(crate) use retry::retry_lifecycle;
 pub(crate) use rollback::{INCOMPLETE_STATES, rollback};
 pub(crate) use uninstall::uninstall;
 pub(crate) use update::update;

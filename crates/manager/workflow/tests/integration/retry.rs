@@ -105,7 +105,7 @@ impl FakeDatabase {
                 self.attempts.push(name.clone());
                 if fails(&name, before) {
                     let failure = Failure {
-                        is_timeout: false,
+                        is_outcome_unknown: false,
                         kind: FailureKind::NonRecoverable,
                         retry_after: None,
                         text: "E: no".into(),
@@ -155,7 +155,7 @@ fn a_retry_that_was_planned_while_the_clock_was_ahead_runs_once_it_is_right() {
     };
     let first = started_at(&mut engine, 31 * DAY_MS)[0];
     let failure = Failure {
-        is_timeout: false,
+        is_outcome_unknown: false,
         kind: FailureKind::Retry,
         retry_after: Some(600.0),
         text: "E: later".into(),
@@ -169,7 +169,7 @@ fn a_retry_that_was_planned_while_the_clock_was_ahead_runs_once_it_is_right() {
 
 #[test]
 fn ignored_timeout_is_recognized_by_its_flag_also_after_a_failover() {
-    for (is_timeout, text) in [(true, "********"), (false, "Process killed due to timeout")] {
+    for (is_outcome_unknown, text) in [(true, "********"), (false, "Process killed due to timeout")] {
         let mut database = FakeDatabase::new("install", "uninitialized", rows(&[("bed", &ALL)], &[]));
         let is_subgraph = |task: &Task| matches!(task.kind, TaskKind::Subgraph(_));
         let subgraph = database.tasks.iter().position(is_subgraph).unwrap();
@@ -178,7 +178,7 @@ fn ignored_timeout_is_recognized_by_its_flag_also_after_a_failover() {
         let first = (0..10).find_map(|_| engine.advance(0, &mut database.ids).started.pop());
         let failure = Failure {
             kind: FailureKind::NonRecoverable,
-            is_timeout,
+            is_outcome_unknown,
             retry_after: None,
             text: text.into(),
             error: json!({"message": text}),
@@ -187,13 +187,13 @@ fn ignored_timeout_is_recognized_by_its_flag_also_after_a_failover() {
         engine.failed(first.unwrap(), failure);
         let changes = engine.advance(0, &mut database.ids).changes;
         assert!(engine.ignored_failures().contains("bed_1"));
-        assert_eq!(engine.ignored_timeouts().contains("bed_1"), is_timeout);
+        assert_eq!(engine.unknown_outcomes().contains("bed_1"), is_outcome_unknown);
 
         let stored = &mut database.tasks[subgraph];
         let change = changes.iter().rfind(|change| change.task == stored.id).unwrap();
         stored.state = change.state;
-        stored.has_timed_out = change.error.as_ref().unwrap()["is_timeout"] == true;
-        assert_eq!(database.engine(0).ignored_timeouts().contains("bed_1"), is_timeout);
+        stored.has_unknown_outcome = change.error.as_ref().unwrap()["is_timeout"] == true;
+        assert_eq!(database.engine(0).unknown_outcomes().contains("bed_1"), is_outcome_unknown);
     }
 }
 

@@ -140,7 +140,7 @@ impl World {
             name: name.to_owned(),
             outcome,
             ignored_failures: engine.ignored_failures().clone(),
-            ignored_timeouts: engine.ignored_timeouts().clone(),
+            unknown_outcomes: engine.unknown_outcomes().clone(),
             instances: instances.clone(),
             difference: None,
         };
@@ -204,7 +204,7 @@ impl World {
             FailureKind::Retry,
         ];
         let failure = Failure {
-            is_timeout: false,
+            is_outcome_unknown: false,
             kind: *kinds.choose(&mut self.random).unwrap(),
             retry_after: None,
             text: "E: no".into(),

@@ -145,7 +145,7 @@ fn run(
                 None => engine.succeeded(id, Value::Null),
                 Some(kind) => {
                     let failure = Failure {
-                        is_timeout: false,
+                        is_outcome_unknown: false,
                         kind,
                         retry_after: None,
                         text: "E: no".into(),

@@ -80,7 +80,7 @@ pub fn run_phase(
             let attempt = format!("{}:{short}", operation.instance);
             if fail(&attempt) {
                 let failure = Failure {
-                    is_timeout: false,
+                    is_outcome_unknown: false,
                     kind: FailureKind::NonRecoverable,
                     retry_after: None,
                     text: "E: no".into(),
@@ -107,7 +107,7 @@ pub fn run_phase(
         name: name.to_owned(),
         outcome,
         ignored_failures: engine.ignored_failures().clone(),
-        ignored_timeouts: engine.ignored_timeouts().clone(),
+        unknown_outcomes: engine.unknown_outcomes().clone(),
         instances: touched,
         difference: None,
     }

@@ -1,0 +1,156 @@
+//! Decides which instances a built-in workflow may delete (docs/applications/workflows.md#what-deletes-my-resources).
+//!
+//! The planner, the preview and the executor's check of pending removals all ask [`Program::consent`].
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::update_selection::PhasePlanner;
+use super::{Kind, Phase, Program, UpdateDiff, heal, is_set};
+use crate::graph::Graph;
+use crate::lifecycle::LIFECYCLE;
+use crate::topology::Topology;
+
+/// The key of the deployment's label that names the nodes which a workflow may reinstall unasked.
+pub const ALLOW_REINSTALL_LABEL: &str = "csys-allow-reinstall";
+/// The value of that label which names every node.
+const ALL_NODES: &str = "all";
+
+/// The instances that one phase of an execution may delete. The default value consents to everything.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Consent {
+    withheld: BTreeSet<String>,
+    /// Those instances and their containers.
+    blocked: BTreeSet<String>,
+}
+
+impl Consent {
+    /// Returns the consent of a request that names these instances.
+    pub(super) fn for_named(topology: &Topology, named: &[&str]) -> Self {
+        let named = BTreeSet::from_iter(topology.contained(named));
+        let is_withheld = |id: &&str| !named.contains(id) && !is_disposable(topology, id) && has_resource(topology, id);
+        let mut consent = Self::default();
+        for id in topology.instance_ids().filter(is_withheld) {
+            consent.withheld.insert(id.to_owned());
+            let mut next = Some(id);
+            while let Some(id) = next.filter(|id| !consent.blocked.contains(*id)) {
+                consent.blocked.insert(id.to_owned());
+                next = topology.container_of(id);
+            }
+        }
+        consent
+    }
+
+    pub fn covers(&self, instance: &str) -> bool {
+        !self.withheld.contains(instance)
+    }
+
+    pub fn covers_everything(&self) -> bool {
+        self.withheld.is_empty()
+    }
+
+    /// Returns whether an instance may be reinstalled, which deletes all that it contains too.
+    pub fn covers_with_contents(&self, instance: &str) -> bool {
+        !self.blocked.contains(instance)
+    }
+
+    /// Adds the instances that a graph creates itself, and may therefore undo.
+    #[must_use]
+    pub fn with_creations_of(mut self, graph: &Graph) -> Self {
+        for id in graph.created_instances() {
+            self.withheld.remove(id);
+        }
+        self
+    }
+
+    /// Checks the instances that a graph is about to remove.
+    ///
+    /// # Errors
+    /// Returns the message for the user if one of them lacks consent.
+    pub fn check<'i>(&self, removals: impl IntoIterator<Item = &'i str>) -> Result<(), String> {
+        let lacking = Vec::from_iter(removals.into_iter().filter(|id| !self.covers(id)));
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        Err(format!(
+            "the workflow would delete these instances, and its request does not ask for that: {}. To delete them, run \
+             the workflow `uninstall` or `reinstall` with their IDs in `node_instance_ids`",
+            lacking.join(", ")
+        ))
+    }
+}
+
+/// Returns whether the deployment's label names the instance's node.
+pub(super) fn is_disposable(topology: &Topology, id: &str) -> bool {
+    topology.disposable.contains(ALL_NODES) || topology.disposable.contains(topology.node_of(id))
+}
+
+/// Returns whether an uninstall of the instance would delete anything.
+pub(super) fn has_resource(topology: &Topology, id: &str) -> bool {
+    let has_operation = |name: &str| topology.operation(id, &format!("{LIFECYCLE}.{name}")).is_some();
+    topology.is_installed(id) && (has_operation("delete") || has_operation("postdelete") || topology.is_composition(id))
+}
+
+pub(super) fn of_heal(parameters: &Value, topology: &Topology) -> Consent {
+    let named = heal::named_instance(parameters);
+    let is_forced_for_all = is_set(parameters, "force_reinstall") && named.is_none();
+    if is_set(parameters, "allow_reinstall") || is_forced_for_all {
+        return Consent::default();
+    }
+    Consent::for_named(topology, named.as_slice())
+}
+
+pub(super) fn of_update(planner: &PhasePlanner<'_>, topology: &Topology) -> Consent {
+    if is_set(planner.parameters, "allow_reinstall") || is_set(planner.parameters, "force_reinstall") {
+        return Consent::default();
+    }
+    let mut named = Vec::from_iter(planner.selected_for_reinstall());
+    if is_set(planner.parameters, "reinstall_on_failure") {
+        named.extend(planner.failed(topology));
+    }
+    named.extend(planner.difference.removed.iter().map(String::as_str));
+    Consent::for_named(topology, &named)
+}
+
+impl Program {
+    /// Returns whether the request itself asks for every removal of the next phase. [`Self::consent`] then needs no
+    /// topology.
+    pub fn asks_for_removal(&self, completed: &[Phase]) -> bool {
+        match self.kind {
+            Kind::Uninstall | Kind::Reinstall | Kind::Rollback | Kind::Scale | Kind::ExecuteOperation => true,
+            Kind::Update => self.is_rolling_back(completed),
+            Kind::Install
+            | Kind::Heal
+            | Kind::Start
+            | Kind::Stop
+            | Kind::Restart
+            | Kind::Pull
+            | Kind::CheckStatus
+            | Kind::CheckDrift
+            | Kind::ValidateAgents
+            | Kind::InstallNewAgents => false,
+        }
+    }
+
+    /// Returns whether the workflow chooses its own reinstalls, and so needs [`Topology::disposable`] for its graphs.
+    pub fn plans_with_consent(&self) -> bool {
+        matches!(self.kind, Kind::Heal | Kind::Update)
+    }
+
+    /// Returns the instances that the next phase may delete.
+    pub fn consent(&self, completed: &[Phase], topology: &Topology) -> Consent {
+        let parameters = &self.call.parameters;
+        match self.kind {
+            _ if self.asks_for_removal(completed) => Consent::default(),
+            Kind::Heal => of_heal(parameters, topology),
+            Kind::Update => {
+                let empty = UpdateDiff::default();
+                let difference = completed.first().and_then(|start| start.difference.as_ref());
+                let planner = PhasePlanner::new(parameters, completed, difference.unwrap_or(&empty));
+                of_update(&planner, topology)
+            }
+            _ => Consent::for_named(topology, &[]),
+        }
+    }
+}
