@@ -3,10 +3,11 @@
 use conclave_auth::{new_execution_token, secret_hash};
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::functions::{contains_calls, redact_secrets};
-use conclave_model::DeploymentId;
+use conclave_model::{DeploymentId, TenantName, Workflow};
 use conclave_store::{NewExecution, TenantUser};
 use conclave_store::{ObjectAuthority, WritableResource};
 use conclave_types::{ExecutionId, ExecutionStatus};
+use conclave_workflow::{Program, WorkflowCall};
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
@@ -43,17 +44,64 @@ pub struct StartExecutionRequest {
     pub wait_after_fail: i32,
 }
 
+/// The parameter of `heal` that consents to reinstalls.
+const ALLOW_REINSTALL: &str = "allow_reinstall";
+
+/// What the start of an execution must know about its workflow.
+struct Traits {
+    is_own_heal: bool,
+    interrupts_service: bool,
+    uninstalls: bool,
+}
+
+impl Traits {
+    fn of(workflow: &Workflow) -> Self {
+        let call = WorkflowCall {
+            name: workflow.name.clone(),
+            plugin: workflow.plugin.clone().unwrap_or_default(),
+            function: workflow.operation.clone().unwrap_or_default(),
+            parameters: Value::Null,
+        };
+        let is_own_heal = Program::find(call.clone()).is_some_and(|program| program.is_heal());
+        let program = Program::find_or_namesake(call);
+        Self {
+            is_own_heal,
+            interrupts_service: program.as_ref().is_some_and(Program::interrupts_service),
+            uninstalls: program.as_ref().is_some_and(Program::uninstalls),
+        }
+    }
+}
+
 impl Executor {
+    /// Returns whether a deployment's workflow uninstalls what it selects. An unknown workflow does not.
+    pub async fn workflow_uninstalls(
+        &self,
+        tenant: &TenantName,
+        deployment: &DeploymentId,
+        name: &str,
+    ) -> Result<bool, StartError> {
+        let declared = self.store().deployment_workflows_get(tenant, deployment).await?;
+        let workflow = declared.workflows.iter().find(|known| known.name == name);
+        Ok(workflow.is_some_and(|workflow| Traits::of(workflow).uninstalls))
+    }
+
     /// Builds the requested execution, with its parameters validated and evaluated. Nothing is stored.
     ///
     /// # Errors
     /// Fails if the workflow or its parameters do not match what the deployment declares.
     pub async fn prepare(&self, request: StartExecutionRequest) -> Result<NewExecution, StartError> {
-        let parameters = self.parameters(&request).await?;
-        Ok(new_execution(request, parameters))
+        let (mut parameters, traits) = self.parameters(&request).await?;
+        // The default in the workflow's declaration is not the user's consent.
+        let is_default = !request.parameters.contains_key(ALLOW_REINSTALL);
+        if is_default && traits.is_own_heal && parameters.get(ALLOW_REINSTALL) == Some(&Value::Bool(true)) {
+            parameters.shift_remove(ALLOW_REINSTALL);
+        }
+        let mut execution = new_execution(request, parameters);
+        execution.ignore_dependents |= !traits.interrupts_service;
+        Ok(execution)
     }
 
-    async fn parameters(&self, request: &StartExecutionRequest) -> Result<Map<String, Value>, StartError> {
+    async fn parameters(&self, request: &StartExecutionRequest) -> Result<(Map<String, Value>, Traits), StartError> {
         let reader = request.deployment.reader();
         let tenant = &reader.tenant;
         let deployment = request.deployment.id();
@@ -116,7 +164,7 @@ impl Executor {
                 });
             }
         }
-        Ok(checked)
+        Ok((checked, Traits::of(definition)))
     }
 
     /// Evaluates the functions in the parameters with the visibility of `reader`. Most parameters contain no functions,

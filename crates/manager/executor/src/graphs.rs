@@ -6,7 +6,7 @@ use conclave_store::{
     InstanceChange, InstanceCheckResult, JsonText, Masked, NewGraph, Progress, StoreError, StoredOperation, Transition,
 };
 use conclave_types::{ExecutionStatus, GraphId, OperationState};
-use conclave_workflow::{Graph, Phase, Program, Step, Task, TaskKind, Topology};
+use conclave_workflow::{ALLOW_REINSTALL_LABEL, Graph, Phase, Program, Step, Task, TaskKind, Topology};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
@@ -27,6 +27,15 @@ impl Run {
         compute(decode).await?.map_err(unreadable_deployment)
     }
 
+    /// Loads the topology together with the nodes that the deployment's label lets a workflow reinstall.
+    pub(crate) async fn topology_for_consent(&self) -> Result<Topology, StopReason> {
+        let mut topology = self.topology().await?;
+        let values = || self.store().label_values(&self.claim, ALLOW_REINSTALL_LABEL);
+        topology.disposable = self.retry(values).await?;
+        topology.deployment = self.claim.deployment.to_string();
+        Ok(topology)
+    }
+
     /// Returns the stored graph with its failure reason, if it has failed. Plans a new graph if there is none. A
     /// small one is stored with its first step.
     pub(crate) async fn graph(
@@ -41,7 +50,10 @@ impl Run {
             let tasks = stored.operations.into_iter().map(load).collect::<Result<_, _>>()?;
             return Ok((stored.id, Graph { tasks }, stored.failure));
         }
-        let mut topology = self.topology().await?;
+        let mut topology = match program.plans_with_consent() {
+            true => self.topology_for_consent().await?,
+            false => self.topology().await?,
+        };
         if program.is_heal() && completed.is_empty() {
             topology.is_uninstalled = self.retry(|| self.store().is_uninstalled(&self.claim)).await?;
         }
@@ -151,18 +163,18 @@ fn store(task: &Task, mask: &DeploymentMask) -> Result<StoredOperation, StoreErr
             .to_stored()
             .map_err(|error| StoreError::Internal(error.to_string()))?,
         failure: None,
-        is_timeout: None,
+        is_outcome_unknown: None,
     })
 }
 
 fn load(stored: StoredOperation) -> Result<Task, StopReason> {
     let id = stored.id;
     let message = stored.failure.as_deref().unwrap_or_default();
-    let is_timeout = stored
-        .is_timeout
+    let is_outcome_unknown = stored
+        .is_outcome_unknown
         .unwrap_or_else(|| message.contains(CLOUDIFY_TIMEOUT_MESSAGE));
     let mut task = Task::from_stored(id, stored.state, stored.dependencies, stored.parameters, stored.failure)
         .map_err(|error| StopReason::Fatal(format!("task {id} of the stored graph cannot be read: {error}")))?;
-    task.has_timed_out = is_timeout && task.state == OperationState::Failed;
+    task.has_unknown_outcome = is_outcome_unknown && task.state == OperationState::Failed;
     Ok(task)
 }

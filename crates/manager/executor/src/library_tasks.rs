@@ -65,7 +65,6 @@ pub(crate) fn task(mut kwargs: Map<String, Value>, target: Option<&str>) -> Resu
         check_result: None,
         retry_number: operation["retry_number"].as_i64().unwrap_or(0),
         retried_task: None,
-        is_reset: false,
         execute_after_ms: 0,
     })
 }
@@ -129,7 +128,7 @@ fn failure(stored: &RecordedOperation, update: &OperationUpdate, is_retry: bool)
     let reported = || update.exception.clone().unwrap_or_default();
     let causes = &error["known_exception_type_kwargs"]["causes"];
     Failure {
-        is_timeout: false,
+        is_outcome_unknown: false,
         kind: if is_retry {
             FailureKind::Retry
         } else {

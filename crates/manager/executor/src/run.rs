@@ -376,6 +376,7 @@ impl Run {
             .await?;
         }
         let has_begun = graph.tasks.iter().any(|task| task.state != OperationState::Pending);
+        let consent = self.consent(program, completed, &graph).await?;
         let settings = self.settings();
         let (instances, mut engine) = compute(move || (graph.instances(), Engine::new(graph, settings))).await?;
         let make_phase = |outcome: GraphOutcome, engine: &Engine| Phase {
@@ -383,7 +384,7 @@ impl Run {
             outcome,
             instances: instances.clone(),
             ignored_failures: engine.ignored_failures().clone(),
-            ignored_timeouts: engine.ignored_timeouts().clone(),
+            unknown_outcomes: engine.unknown_outcomes().clone(),
             difference: None,
         };
         if let Some(reason) = failure {
@@ -394,9 +395,11 @@ impl Run {
             self.commit_deferred().await?;
             self.confirm_host_is_dead(&engine).await?;
         }
-        // Without a topology, the engine does not undo a failed operation before it repeats that operation.
-        if engine.needs_topology() && !self.protections(&self.claim.deployment).await?.covers_all_instances() {
-            engine.set_topology(self.topology().await?, &mut RandomIds);
+        if may_remove {
+            self.protect_dependents(program, &mut engine).await?;
+        }
+        if engine.retries_lifecycles() && !self.protections(&self.claim.deployment).await?.covers_all_instances() {
+            engine.enable_lifecycle_retries(self.topology().await?, consent.clone());
         }
         // If the workflow rolls back on cancellation, cancelling only fails the current phase. The next phase starts
         // the rollback.
@@ -408,7 +411,7 @@ impl Run {
             return Ok(make_phase(GraphOutcome::Failed(cancelled()), &engine));
         }
         loop {
-            if may_remove && let Err(stop) = self.enforce_protection(&mut engine).await {
+            if may_remove && let Err(stop) = self.check_removals(&consent, &mut engine).await {
                 self.wind_down(id, engine, &stop).await;
                 return Err(stop);
             }
@@ -662,8 +665,11 @@ fn apply_result(engine: &mut Engine, id: OperationId, ended: AttemptResult) -> R
 }
 
 fn failure(error: &OperationError) -> Failure {
+    let is_outcome_unknown = error.is_outcome_unknown();
+    let mut stored = error.to_wire();
+    stored["is_outcome_unknown"] = is_outcome_unknown.into();
     Failure {
-        is_timeout: error.has_timed_out(),
+        is_outcome_unknown,
         kind: match error.kind {
             ErrorKind::Recoverable => FailureKind::Recoverable,
             ErrorKind::NonRecoverable => FailureKind::NonRecoverable,
@@ -671,7 +677,7 @@ fn failure(error: &OperationError) -> Failure {
         },
         retry_after: error.retry_after,
         text: format!("{}: {}", error.type_name, error.message),
-        error: error.to_wire(),
+        error: stored,
         causes: serde_json::to_value(&error.causes).unwrap_or(Value::Null),
     }
 }

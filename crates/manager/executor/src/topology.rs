@@ -2,14 +2,23 @@
 //! column is malformed.
 
 use conclave_store::{DeploymentRows, FoldedNode, NewInstance, NewNode};
-use conclave_workflow::Topology;
 use conclave_workflow::rows::{Node, NodeInstance, null_as_default};
+use conclave_workflow::{ALLOW_REINSTALL_LABEL, Topology};
 use serde_json::{Result, Value};
 
 pub(crate) fn stored_topology(rows: &DeploymentRows) -> Result<Topology> {
-    let mut topology = Topology::new(stored_nodes(rows)?, stored_instances(rows)?);
+    Ok(topology_of(rows, stored_nodes(rows)?, stored_instances(rows)?))
+}
+
+/// Returns a topology of these nodes and instances, with what the deployment itself contributes.
+pub(crate) fn topology_of(rows: &DeploymentRows, nodes: Vec<Node>, instances: Vec<NodeInstance>) -> Topology {
+    let mut topology = Topology::new(nodes, instances);
+    let labels = rows.deployment.labels.iter();
+    let allowing = labels.filter(|label| label.key == ALLOW_REINSTALL_LABEL);
+    topology.disposable = allowing.map(|label| label.value.clone()).collect();
+    topology.deployment = rows.deployment.id.to_string();
     topology.is_uninstalled = rows.is_uninstalled;
-    Ok(topology)
+    topology
 }
 
 pub(crate) fn stored_nodes(rows: &DeploymentRows) -> Result<Vec<Node>> {

@@ -104,7 +104,7 @@ pub struct StartUpdate {
     pub reset_inputs: Vec<String>,
     /// Only computes the steps.
     pub preview: bool,
-    /// Node instances to reinstall even if they have not changed.
+    /// Node instances, or nodes, to reinstall even if they have not changed.
     pub reinstall_list: Vec<NodeInstanceId>,
     pub skip_install: bool,
     pub skip_uninstall: bool,
@@ -112,8 +112,11 @@ pub struct StartUpdate {
     pub skip_drift_check: bool,
     pub skip_heal: bool,
     pub force_reinstall: bool,
+    /// Consents to every reinstall that the preview of this request lists, without forcing any.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_reinstall: bool,
     /// Whether an instance is reinstalled if its `update` operation fails, or if it is unhealthy and cannot be healed.
-    /// The default is the setting `reinstall_on_update_failure`.
+    /// By default, only the nodes that the label `csys-allow-reinstall` names are.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reinstall_on_failure: Option<bool>,
     pub ignore_failure: bool,

@@ -8,6 +8,9 @@ use crate::call::OperationContext;
 /// The message of a timeout. Cloudify's agents and version 0.4 report and store a timeout only as this text.
 pub const CLOUDIFY_TIMEOUT_MESSAGE: &str = "Process killed due to timeout";
 
+/// The type of the error of a script that exits with a code other than 0.
+pub(crate) const SCRIPT_FAILURE: &str = "ProcessException";
+
 /// The outcome of one attempt at an operation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {
@@ -46,6 +49,9 @@ pub struct OperationError {
     pub causes: Vec<ErrorCause>,
     /// Whether the operation was killed after its timeout. Cloudify's agents and version 0.4 omit this field.
     pub is_timeout: Option<bool>,
+    /// Whether the error is evidence about the resource although it has no traceback, as a script's exit code is.
+    #[serde(default)]
+    pub is_conclusive: bool,
 }
 
 /// One entry of an error's causes.
@@ -81,6 +87,7 @@ impl OperationError {
             traceback: None,
             causes,
             is_timeout: Some(false),
+            is_conclusive: false,
         }
     }
 
@@ -111,6 +118,24 @@ impl OperationError {
     pub fn has_timed_out(&self) -> bool {
         self.is_timeout
             .unwrap_or_else(|| self.message.contains(CLOUDIFY_TIMEOUT_MESSAGE))
+    }
+
+    /// Marks the error as evidence about the resource.
+    #[must_use]
+    pub fn conclusive(self) -> Self {
+        Self {
+            is_conclusive: true,
+            ..self
+        }
+    }
+
+    /// Returns whether the operation's own code has not reported this failure. Every error that Conclave creates has
+    /// an unknown outcome, unless it is marked.
+    pub fn is_outcome_unknown(&self) -> bool {
+        // The reply of Cloudify's agent has no mark.
+        let is_exception = self.traceback.as_ref().is_some_and(|traceback| !traceback.is_empty());
+        let has_reported = self.is_conclusive || is_exception || self.type_name == SCRIPT_FAILURE;
+        self.has_timed_out() || !has_reported
     }
 
     /// Adds a sentence to the message.

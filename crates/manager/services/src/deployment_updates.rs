@@ -1,10 +1,13 @@
 //! Deployment updates and their previews (docs/applications/deployment-updates.md).
 
+use std::collections::HashMap;
+
 use conclave_auth::Permission;
-use conclave_executor::{ExecutionGroupRequest, UpdateDeploymentRequest, UpdatePlan};
+use conclave_executor::{ALLOW_REINSTALL_LABEL, ExecutionGroupRequest, UpdateDeploymentRequest, UpdatePlan};
 use conclave_model::stored::{self, PlanMetadata};
 use conclave_model::{
-    Deployment, DeploymentId, DeploymentUpdate, ErrorCode, NodeInstanceId, StartUpdate, Strictness, UpdateId,
+    Deployment, DeploymentId, DeploymentUpdate, ErrorCode, NodeInstance, NodeInstanceId, StartUpdate, Strictness,
+    UpdateId,
 };
 use conclave_store::COMPONENT_LABEL;
 use conclave_store::SideEffects;
@@ -106,15 +109,10 @@ impl Session {
                 .deployment_rows_get(&reader.tenant, &deployment)
                 .await?
                 .instances;
-            let is_unknown = |id: &&NodeInstanceId| instances.iter().all(|instance| instance.id != **id);
-            if let Some(id) = parameters.reinstall_list.iter().find(is_unknown) {
-                return Err(Error::bad_request(format!(
-                    "reinstall_list: {deployment} has no node instance {id}"
-                )));
-            }
+            parameters.reinstall_list = instances_to_reinstall(&deployment, &parameters.reinstall_list, &instances)?;
         }
-        // An execution without this parameter reinstalls, as those of version 0.4 do.
-        if !self.store.reinstalls_on_update_failure().await? {
+        // Version 0.6 would take the absence of this parameter for consent.
+        if current.labels.iter().all(|label| label.key != ALLOW_REINSTALL_LABEL) {
             parameters.reinstall_on_failure.get_or_insert(false);
         }
         let request = UpdateDeploymentRequest {
@@ -184,6 +182,31 @@ impl Session {
             preview,
         })
     }
+}
+
+/// Returns the instances that a request names, by their own IDs or by those of their nodes.
+fn instances_to_reinstall(
+    deployment: &DeploymentId,
+    names: &[NodeInstanceId],
+    instances: &[NodeInstance],
+) -> Result<Vec<NodeInstanceId>> {
+    let mut by_name = HashMap::<&str, Vec<&NodeInstanceId>>::new();
+    for instance in instances {
+        by_name.entry(instance.node_id.as_str()).or_default().push(&instance.id);
+    }
+    for instance in instances {
+        by_name.insert(instance.id.as_str(), vec![&instance.id]);
+    }
+    let mut selected = Vec::new();
+    for name in names {
+        let unknown = || {
+            Error::bad_request(format!(
+                "reinstall_list: {deployment} has no node instance or node {name}"
+            ))
+        };
+        selected.extend(by_name.get(name.as_str()).ok_or_else(unknown)?.iter().copied().cloned());
+    }
+    Ok(selected)
 }
 
 /// Rejects new inputs that would deactivate a policy. The upload has validated everything but the inputs.

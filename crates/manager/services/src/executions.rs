@@ -99,14 +99,17 @@ impl Session {
 
     /// Gives an early response to a request that the executor would fail because of deletion protection.
     pub(crate) async fn reject_protected_uninstall(&self, request: &StartExecution) -> Result<()> {
-        if request.dry_run || !["uninstall", "reinstall"].contains(&request.workflow_id.as_str()) {
+        if request.dry_run {
             return Ok(());
         }
-        let protections = self
-            .store
-            .protections_for(&self.reader()?, &request.deployment_id)
-            .await?;
-        if protections.covers_all_instances() {
+        let id = &request.deployment_id;
+        let protections = self.store.protections_for(&self.reader()?, id).await?;
+        if protections.covers_all_instances()
+            && self
+                .executor
+                .workflow_uninstalls(self.tenant()?, id, &request.workflow_id)
+                .await?
+        {
             protections.check_uninstall_all()?;
         }
         Ok(())

@@ -104,6 +104,6 @@ fn stored(id: OperationId, mut definition: OperationDefinition) -> StoredOperati
         dependencies: definition.dependencies,
         parameters: definition.parameters,
         failure: None,
-        is_timeout: None,
+        is_outcome_unknown: None,
     }
 }

@@ -1,6 +1,7 @@
 //! Labels of blueprints and deployments. Parses them from requests and blueprints, and converts them to the form that
 //! is stored and returned by the API.
 
+use conclave_executor::ALLOW_REINSTALL_LABEL;
 use conclave_model::stored::DeclaredLabels;
 use conclave_model::{JsonObject, Label};
 use conclave_runtime::clock;
@@ -25,7 +26,7 @@ const PROTECTION_MARKER_KEY: &str = "csys-protection-marker";
 /// Prefix of the keys that are reserved for the manager.
 const RESERVED_PREFIX: &str = "csys-";
 /// The reserved keys that users may set.
-pub const ALLOWED_RESERVED_KEYS: [&str; 12] = [
+pub const ALLOWED_RESERVED_KEYS: [&str; 13] = [
     "csys-obj-name",
     "csys-obj-type",
     "csys-env-type",
@@ -38,6 +39,7 @@ pub const ALLOWED_RESERVED_KEYS: [&str; 12] = [
     "csys-environment",
     CONSUMER_KEY,
     PROTECTION_LABEL,
+    ALLOW_REINSTALL_LABEL,
 ];
 /// The keys for geographic coordinates, each with its maximum absolute value in degrees.
 const COORDINATE_LIMITS: [(&str, f64); 2] = [("csys-location-lat", 90.0), ("csys-location-long", 180.0)];

@@ -6,7 +6,6 @@ use conclave_model::{
     Config, ConfigFilters, ErrorCode, JsonObject, License, List, ListOptions, ProviderContext, SetCustomerId,
     SetProviderContext, SetSetting, Setting, StatusText, Strictness, json_type,
 };
-use conclave_store::REINSTALL_ON_UPDATE_FAILURE;
 use serde_json::{Value, json};
 
 use crate::{Error, Result, Session};
@@ -28,12 +27,6 @@ impl Session {
                 "task_retry_interval",
                 json!(local.task_retry_interval),
                 number("number", 0, 1_000_000),
-            ),
-            (
-                "workflow",
-                REINSTALL_ON_UPDATE_FAILURE,
-                json!(false),
-                json!({"type": "boolean"}),
             ),
             ("workflow", "subgraph_retries", json!(local.subgraph_retries), count),
             (

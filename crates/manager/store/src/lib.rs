@@ -50,7 +50,7 @@ pub use cluster::maintenance::RequestPreconditions;
 pub use cluster::pending_work::WorkKind;
 pub use cluster::primary_changes::PrimaryChange;
 pub use cluster::retention::{ExpiringRows, ExpiryCursor};
-pub use cluster::settings::{REINSTALL_ON_UPDATE_FAILURE, StoredSetting};
+pub use cluster::settings::StoredSetting;
 pub use cluster::work_statistics::{ExecutionResults, HostCounts, WorkStatistics};
 pub use connection::batcher::QueryBatcher;
 pub use connection::commit_markers::MarkerExpiry;
@@ -67,6 +67,7 @@ pub use deployments::health_records::{Assessor, HealthAssessment, HealthChange, 
 pub use deployments::modifications::NewModification;
 pub use deployments::node_instances::InstancePatch;
 pub use deployments::protection::{PROTECTION_LABEL, Protections};
+pub use deployments::rollbacks::RollbackMarks;
 pub use deployments::updates::{NewUpdate, PlannedChanges, SideEffects, StoredUpdate, UpdateEnd, UpdateStart};
 pub use deployments::{DeploymentChange, NewDeployment, NewInstance, NewNode};
 pub use directories::{

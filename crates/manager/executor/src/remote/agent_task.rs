@@ -9,6 +9,7 @@ use conclave_auth::{new_execution_token, secret_hash};
 use conclave_operations::{ErrorKind, OperationError, Outcome};
 use conclave_runtime::Backoff;
 use conclave_store::{AgentRow, RemoteTask, StoreError};
+use conclave_workflow::Placement;
 use serde_json::{Value, json};
 
 use super::{POLL_INTERVAL, outcome, wait_for_change};
@@ -262,6 +263,10 @@ impl Attempt {
         let outcome = match self.task.function.as_str() {
             // The operation's purpose was to stop the agent, so losing the agent counts as success.
             STOP_OPERATION => Outcome::Succeeded(Value::Null),
+            // The silence of an agent is evidence about its host, but not about what runs there.
+            _ if self.task.placement == Placement::Host(self.task.instance.clone()) => {
+                Outcome::Failed(OperationError::recoverable(reason).conclusive())
+            }
             _ => recoverable(reason),
         };
         let Some(task) = task else {

@@ -7,6 +7,9 @@ use serde_json::Value;
 use crate::outcome::{ErrorCause, ErrorKind, OperationError};
 use crate::python_text;
 
+/// The library writes `output.json` piece by piece, so the file stops after this text if the result cannot be encoded.
+const RESULT_PREFIX: &[u8] = br#"{"type": "result", "payload": "#;
+
 /// The content of `output.json`.
 #[derive(Deserialize)]
 #[serde(tag = "type", content = "payload", rename_all = "lowercase")]
@@ -46,11 +49,15 @@ pub(super) fn parse_result(code: i32, output: &[u8]) -> Result<Value, OperationE
         Ok(Output::Result(value)) if code == 0 => Ok(value),
         Ok(Output::Error(raised)) if code == 0 => Err(OperationError {
             is_timeout: Some(false),
+            is_conclusive: true,
             ..raised.into_error()
         }),
         _ if code < 0 => Err(OperationError::non_recoverable(format!(
             "Process terminated (rc={code})"
         ))),
+        Err(_) if code == 1 && output.starts_with(RESULT_PREFIX) => Err(OperationError::non_recoverable(
+            "the operation returned a value that is not JSON: see operations.log in the deployment's working directory",
+        )),
         _ => Err(OperationError::non_recoverable(format!(
             "Unhandled exception occurred in operation dispatch (rc={code}): see operations.log in the \
              deployment's working directory"
@@ -112,6 +119,7 @@ impl PythonException {
             traceback: self.traceback,
             causes,
             is_timeout: self.is_timeout,
+            is_conclusive: false,
         }
     }
 }
@@ -191,6 +199,7 @@ mod tests {
     fn exit_without_valid_result_is_non_recoverable() {
         for (code, output, expected) in [
             (1, r#"{"type": "result", "payl"#, "rc=1"),
+            (1, r#"{"type": "result", "payload": {"diff": "#, "is not JSON"),
             (-9, "", "Process terminated (rc=-9)"),
             (0, "", "rc=0"),
             (1, r#"{"type": "result", "payload": 1}"#, "rc=1"),

@@ -408,7 +408,7 @@ fn script_result(
     finished: &Finished,
 ) -> Result<Value, OperationError> {
     if let Some(error) = CtxModel::declared_error(declared) {
-        return Err(error);
+        return Err(error.conclusive());
     }
     if code != 0 {
         let mut message = format!("command: {command}, exit_code: {code}");
@@ -417,7 +417,11 @@ fn script_result(
                 message.push_str(&format!(", {name}: {text}"));
             }
         }
-        return Err(OperationError::new(ErrorKind::Recoverable, "ProcessException", message));
+        return Err(OperationError::new(
+            ErrorKind::Recoverable,
+            crate::outcome::SCRIPT_FAILURE,
+            message,
+        ));
     }
     Ok(match declared {
         DeclaredOutcome::Returned(value) => value.clone(),

@@ -39,14 +39,14 @@ pub(super) fn routes() -> Vec<Route> {
                 .audited("blueprint_id inputs:keys reset_inputs preview reinstall_list skip_install skip_uninstall \
                     skip_reinstall skip_drift_check skip_heal force_reinstall reinstall_on_failure ignore_failure \
                     install_first update_plugins runtime_only_evaluation auto_correct_types force \
-                    reevaluate_active_statuses");
+                    allow_reinstall reevaluate_active_statuses");
         /// Updates a deployment, like POST.
         PUT "/deployment-updates/{id}/update/initiate", DeploymentUpdateCreate =>
             Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS).idempotent()
                 .audited("blueprint_id inputs:keys reset_inputs preview reinstall_list skip_install skip_uninstall \
                     skip_reinstall skip_drift_check skip_heal force_reinstall reinstall_on_failure ignore_failure \
                     install_first update_plugins runtime_only_evaluation auto_correct_types force \
-                    reevaluate_active_statuses");
+                    allow_reinstall reevaluate_active_statuses");
         /// Returns a deployment update. It does nothing else, because the update's workflow finalizes it.
         POST "/deployment-updates/{id}/update/finalize", DeploymentUpdateCreate => Session::update_get(id: Path)
             .audited("");

@@ -7,9 +7,6 @@ use serde_json::Value;
 
 use crate::{Store, StoreError, WritableCluster};
 
-/// The setting in the scope `workflow` that lets every update reinstall the instances that it fails to update.
-pub const REINSTALL_ON_UPDATE_FAILURE: &str = "reinstall_on_update_failure";
-
 #[derive(Debug, serde::Deserialize)]
 pub struct StoredSetting {
     /// Null if the setting was reset.
@@ -25,13 +22,6 @@ impl Store {
             'value', value, 'updated_at', api_time(updated_at), 'updater_name', updated_by)), '{}')
             FROM settings WHERE scope = $1";
         crate::connection::decode(&self.client().await?.read_one(sql, &[&scope]).await?)
-    }
-
-    /// Returns the value of [`REINSTALL_ON_UPDATE_FAILURE`].
-    pub async fn reinstalls_on_update_failure(&self) -> Result<bool, StoreError> {
-        let settings = self.settings_get("workflow").await?;
-        let setting = settings.get(REINSTALL_ON_UPDATE_FAILURE);
-        Ok(setting.is_some_and(|setting| setting.value == true))
     }
 
     /// Stores a setting. A null value means that it is unset.

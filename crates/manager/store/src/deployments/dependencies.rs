@@ -1,6 +1,6 @@
 //! Dependencies between deployments, and the actions that they block.
 
-use conclave_model::{DeploymentId, TenantName};
+use conclave_model::{DeploymentId, TenantName, Username};
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -35,12 +35,29 @@ pub struct ComputedDependency {
     pub target_id: Option<String>,
 }
 
-/// Workflows that make a deployment unavailable to its dependents.
-const DISRUPTIVE_WORKFLOWS: [&str; 5] = ["stop", "uninstall", "update", "csys_new_deployment_update", "heal"];
+/// A deployment that is running one of these workflows does not block those that it depends on.
+const RELEASING_WORKFLOWS: [&str; 5] = ["stop", "uninstall", "update", "csys_new_deployment_update", "heal"];
 /// Maximum number of children, and of other dependents, that an error message lists.
 const MAX_LISTED_DEPENDENTS: i64 = 3;
 
 impl Store {
+    /// Checks that no other deployment depends on that of a running execution, unless the user has forced it.
+    ///
+    /// # Errors
+    /// [`StoreError::InUse`], which names the dependents.
+    pub async fn dependents_check(&self, claim: &ClaimedExecution, with_children: bool) -> Result<(), StoreError> {
+        let mut client = self.writer(&Bookkeeping).await?;
+        let transaction = client.transaction().await?;
+        let forced = "SELECT FROM executions
+            WHERE id = $1 AND (is_forced OR workflow_id = 'update' AND parameters -> 'force' = 'true')";
+        if transaction.read_opt(forced, &[&claim.id.0]).await?.is_none() {
+            let deployment = (claim.deployment_row_id, &claim.deployment);
+            let workflow = Some(claim.workflow.as_str());
+            reject_if_depended_on(&transaction, deployment, &claim.creator, workflow, with_children).await?;
+        }
+        transaction.commit_read().await
+    }
+
     /// Stores the dependencies of a deployment, which may be on another manager. With `replace`, its existing
     /// dependencies are deleted first.
     ///
@@ -346,15 +363,11 @@ pub(crate) async fn insert_dependencies(
 /// - children, if `with_children` is set because they are removed too.
 pub(crate) async fn reject_if_depended_on(
     transaction: &Transaction<'_>,
-    (deployment_row, target): (i64, &WritableResource<DeploymentId>),
+    (deployment_row, deployment): (i64, &DeploymentId),
+    user: &Username,
     workflow: Option<&str>,
     with_children: bool,
 ) -> Result<(), StoreError> {
-    if workflow.is_some_and(|workflow| !DISRUPTIVE_WORKFLOWS.contains(&workflow)) {
-        return Ok(());
-    }
-    let deployment = target.id();
-    let user = &target.reader().user;
     let child = id_if_visible("c", "t.tenant_name", "$5");
     let children = format!(
         "SELECT t.id, {child} FROM deployments t
@@ -411,7 +424,7 @@ pub(crate) async fn reject_if_depended_on(
     let is_uninstall = workflow == Some("uninstall");
     let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 5] = [
         &deployment_row,
-        &DISRUPTIVE_WORKFLOWS.as_slice(),
+        &RELEASING_WORKFLOWS.as_slice(),
         &is_uninstall,
         &MAX_LISTED_DEPENDENTS,
         &user,

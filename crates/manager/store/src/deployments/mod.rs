@@ -9,6 +9,7 @@ pub(crate) mod health_records;
 pub(crate) mod modifications;
 pub(crate) mod node_instances;
 pub(crate) mod protection;
+pub(crate) mod rollbacks;
 pub(crate) mod updates;
 
 use conclave_model::{BlueprintId, DeploymentGroupId, DeploymentId, Label, ScheduleId, TenantName};
@@ -284,7 +285,7 @@ impl Store {
             )));
         }
         if !force {
-            reject_if_depended_on(&transaction, (row_id, target), None, false).await?;
+            reject_if_depended_on(&transaction, (row_id, target.id()), &target.reader().user, None, false).await?;
         }
         let live = "SELECT string_agg(id, ', ') FROM node_instances
             WHERE deployment_row_id = $1 AND state NOT IN ('uninitialized', 'deleted')";

@@ -3,6 +3,8 @@
 //! Every write is conditional on the owner epoch, which increases with each change of owner. A write by a deposed owner
 //! matches no row and is rejected with [`StoreError::Fenced`].
 
+use std::collections::BTreeSet;
+
 use conclave_model::{
     BlueprintId, Deployment, DeploymentId, DeploymentWorkflows, NodeId, NodeInstance, TenantName, Username,
 };
@@ -374,6 +376,18 @@ impl Store {
         let sql = format!("SELECT FROM deployments d WHERE row_id = $1 AND {IS_UNINSTALLED}");
         let found = self.client().await?.read_opt(&sql, &[&claim.deployment_row_id]).await?;
         Ok(found.is_some())
+    }
+
+    /// Returns the values of a label of an execution's deployment.
+    pub async fn label_values(&self, claim: &ClaimedExecution, key: &str) -> Result<BTreeSet<String>, StoreError> {
+        let sql = "SELECT label ->> 'value' FROM deployments d, jsonb_array_elements(d.labels) label
+            WHERE d.row_id = $1 AND label ->> 'key' = $2";
+        let rows = self
+            .client()
+            .await?
+            .read(sql, &[&claim.deployment_row_id, &key])
+            .await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
     /// Returns the input for workflow planning: the nodes of an execution's deployment and its instances. The nodes'

@@ -33,8 +33,8 @@ pub struct StoredOperation {
     pub parameters: Value,
     /// The error message, if the task failed.
     pub failure: Option<String>,
-    /// Whether that error is a timeout. Version 0.4 does not store this.
-    pub is_timeout: Option<bool>,
+    /// Whether that error is a timeout, or the operation could not run. Version 0.4 does not store this.
+    pub is_outcome_unknown: Option<bool>,
 }
 
 /// A task's change of state.
@@ -88,13 +88,13 @@ impl Store {
             return Ok(None);
         };
         let sql = "SELECT id, name, type AS type_name, state, dependencies, parameters, error ->> 'message' AS failure,
-                error ->> 'is_timeout' = 'true' AS is_timeout
+                coalesce(error ->> 'is_outcome_unknown', error ->> 'is_timeout') = 'true' AS is_outcome_unknown
             FROM operations WHERE tasks_graph_id = $1 ORDER BY position";
         let rows = client.read(sql, &[&id]).await?;
         let operation = |row: tokio_postgres::Row| {
             let dependencies: Vec<Uuid> = row.get("dependencies");
             Ok(from_row! { row => StoredOperation,
-                name, type_name, parameters, failure, is_timeout, id: OperationId(row.get("id")), state:
+                name, type_name, parameters, failure, is_outcome_unknown, id: OperationId(row.get("id")), state:
                 state(row.get("state"))?,
                 dependencies: dependencies.into_iter().map(OperationId).collect()
             })

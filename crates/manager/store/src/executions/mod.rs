@@ -202,7 +202,7 @@ impl Store {
         let reset = "WITH reset AS (UPDATE operations o SET state = 'pending', error = NULL, ended_at = NULL,
                 parameters = CASE
                 WHEN o.parameters ? 'retry_number'
-                    THEN o.parameters || jsonb_build_object('retry_number', 0, 'execute_after_ms', 0, 'is_reset', true)
+                    THEN o.parameters || jsonb_build_object('retry_number', 0, 'execute_after_ms', 0)
                 WHEN o.parameters ? 'current_retries' THEN o.parameters || jsonb_build_object('current_retries', 0)
                 ELSE o.parameters END
             FROM tasks_graphs g, operations before
@@ -243,8 +243,9 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
     let deployment_row = lock_deployment(transaction, new.deployment.tenant(), new.deployment.id()).await?;
     if !new.ignore_dependents {
         let with_children = new.workflow == "uninstall" && new.parameters["recursive"] == Value::Bool(true);
-        let deployment = (deployment_row, &new.deployment);
-        reject_if_depended_on(transaction, deployment, Some(&new.workflow), with_children).await?;
+        let deployment = (deployment_row, new.deployment.id());
+        let user = &new.deployment.reader().user;
+        reject_if_depended_on(transaction, deployment, user, Some(&new.workflow), with_children).await?;
     }
     if !new.force && new.workflow != "uninstall" {
         reject_if_partially_updated(transaction, deployment_row, new.deployment.id()).await?;

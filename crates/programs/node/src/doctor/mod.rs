@@ -6,7 +6,6 @@ mod links;
 mod machine;
 mod network;
 mod permissions;
-mod updates;
 
 use std::path::Path;
 
@@ -84,13 +83,7 @@ pub async fn examine(config: &NodeConfig, peers: &[String], program: &Path) -> R
     checks.push(machine::clock());
     checks.extend(machine::sandbox(config, program));
     if is_running {
-        // Without a database, each of these checks waits for its timeout.
-        let (files, reinstalls) = tokio::join!(
-            permissions::deployment_files(config),
-            updates::reinstall_setting(config)
-        );
-        checks.extend(files);
-        checks.extend(reinstalls);
+        checks.extend(permissions::deployment_files(config).await);
     }
     let others = peers
         .iter()

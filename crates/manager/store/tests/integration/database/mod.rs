@@ -244,7 +244,7 @@ async fn deposed_owner_cannot_write() {
         dependencies: vec![OperationId(Uuid::now_v7())],
         parameters: json!({"x": 1}),
         failure: None,
-        is_timeout: None,
+        is_outcome_unknown: None,
     };
     store
         .execution_begin(&first, &[proofs::masked(event(id, "start"))])

@@ -29,7 +29,7 @@ impl Fixture {
             dependencies: Vec::new(),
             parameters: json!({}),
             failure: None,
-            is_timeout: None,
+            is_outcome_unknown: None,
         };
         let graph = NewGraph {
             id: GraphId(Uuid::now_v7()),
