@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::composition::deployments;
 
 /// A child whose `db` gets new data whenever it is created. A new `size` reinstalls `cache`, and a new `port` nothing.
+/// No node has a `delete` operation, so no reinstall in it needs consent.
 const DATABASE: &str = r##"
 inputs:
   port: {type: integer, default: 5432, constraints: [{in_range: [1, 65535]}]}
@@ -37,7 +38,7 @@ capabilities: {port: {value: {get_input: port}}}
 "##;
 
 /// Returns a component node. `blueprint` and `deployment` are the flow-style entries of its `resource_config`.
-fn component(name: &str, blueprint: &str, deployment: &str) -> String {
+pub(super) fn component(name: &str, blueprint: &str, deployment: &str) -> String {
     format!(
         "  {name}:
     type: cloudify.nodes.Component
@@ -56,12 +57,12 @@ async fn data(api: &Api, deployment: &str) -> Value {
     instance["runtime_properties"]["data"].clone()
 }
 
-async fn request_update(api: &Api, deployment: &str, body: Value) -> Value {
+pub(super) async fn request_update(api: &Api, deployment: &str, body: Value) -> Value {
     let request = format!("POST /deployment-updates/{deployment}/update/initiate");
     api.send(&request, body).await
 }
 
-async fn update(api: &Api, deployment: &str, body: Value) {
+pub(super) async fn update(api: &Api, deployment: &str, body: Value) {
     api.succeed(&request_update(api, deployment, body).await["execution_id"])
         .await;
 }
@@ -71,7 +72,7 @@ async fn input(api: &Api, deployment: &str, name: &str) -> Value {
 }
 
 /// Returns `ACTION DEPLOYMENT/NODE` for each group in a list of a preview.
-fn summary(groups: &Value) -> Vec<String> {
+pub(super) fn summary(groups: &Value) -> Vec<String> {
     let describe = |group: &Value| {
         let text = |key: &str| group[key].as_str().unwrap_or_default().to_owned();
         format!("{} {}/{}", text("action"), text("deployment_id"), text("node_id"))
@@ -105,14 +106,17 @@ async fn an_update_is_validated_previewed_and_applied_at_every_depth() {
     let expected = ["400", "component outer: component inner:", "port"];
     api.assert_rejected(initiate, json!({"inputs": {"port": 70000}}), &expected)
         .await;
-    api.assert_rejected(initiate, json!({"inputs": {"port": 0, "name": "other"}}), &expected)
-        .await;
+    let invalid_replacement = json!({"inputs": {"port": 0, "name": "other"}, "allow_reinstall": true});
+    api.assert_rejected(initiate, invalid_replacement, &expected).await;
     let preview = request_update(&api, "shop", json!({"inputs": {"size": 2}, "preview": true})).await;
     assert_eq!(
         summary(&preview["affected_instances"]),
         ["reinstall leaf/cache", "update /outer", "update middle/inner"]
     );
-    let preview = request_update(&api, "shop", json!({"inputs": {"name": "other"}, "preview": true})).await;
+    api.assert_rejected(initiate, json!({"inputs": {"name": "other"}}), &["400", "-r outer_"])
+        .await;
+    let replacement = json!({"inputs": {"name": "other"}, "preview": true, "allow_reinstall": true});
+    let preview = request_update(&api, "shop", replacement).await;
     let mut removals = summary(&preview["affected_instances"]);
     removals.retain(|line| !line.starts_with("add"));
     assert_eq!(
@@ -394,7 +398,7 @@ async fn an_operation_that_times_out_fails_the_update_or_heal_and_reinstalls_not
     assert!(!api.log(&failed).await.contains("Deleted node instance"));
 }
 
-const FAILING_NODE: &str = r##"  broken:
+pub(super) const FAILING_NODE: &str = r##"  broken:
     type: cloudify.nodes.Root
     relationships: [{type: cloudify.relationships.depends_on, target: database}]
     interfaces:
@@ -403,7 +407,7 @@ const FAILING_NODE: &str = r##"  broken:
 "##;
 
 /// Runs an update of `shop` that must fail and be rolled back completely.
-async fn fail_update(api: &Api, body: Value) {
+pub(super) async fn fail_update(api: &Api, body: Value) {
     let started = request_update(api, "shop", body).await;
     let failed = api.finish(&started["execution_id"]).await;
     let error = failed["error"].as_str().unwrap_or_default();
@@ -455,16 +459,20 @@ node_templates:
     assert_eq!(all_data().await, before);
     update(&api, "shop", json!({"blueprint_id": "working"})).await;
     let preview = request_update(&api, "shop", json!({"blueprint_id": "shop", "preview": true})).await;
-    assert!(summary(&preview["affected_instances"]).contains(&"remove database/db".to_owned()));
+    assert_eq!(
+        summary(&preview["affected_instances"]),
+        ["remove /database", "remove /old"]
+    );
     update(
         &api,
         "shop",
-        json!({"blueprint_id": "renamed", "inputs": {"child": "second"}}),
+        json!({"blueprint_id": "renamed", "inputs": {"child": "second"}, "allow_reinstall": true}),
     )
     .await;
     assert_eq!(all_data().await, before);
     api.run("shop", "uninstall", json!({})).await;
-    assert_eq!(deployments(&api).await, ["database", "shared", "shop"]);
+    assert_eq!(deployments(&api).await, ["database", "second", "shared", "shop"]);
+    assert_eq!(data(&api, "second").await, before[1]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -563,7 +571,7 @@ async fn a_change_that_cannot_succeed_leaves_the_child_as_it_was() {
     api.upload("illegal", &parent("id: my db"), &files).await;
     let adopter = component(
         "adopter",
-        "id: part, external_resource: true",
+        "id: shop, external_resource: true",
         "id: child, external_resource: true",
     );
     api.deploy("adopting", &format!("node_templates:\n{adopter}"), &[])
@@ -582,18 +590,15 @@ async fn a_change_that_cannot_succeed_leaves_the_child_as_it_was() {
     let before = data(&api, "child").await;
 
     let initiate = "POST /deployment-updates/shop/update/initiate";
-    api.assert_rejected(initiate, json!({"blueprint_id": "taken"}), &["shop already exists"])
-        .await;
-    api.assert_rejected(initiate, json!({"blueprint_id": "invalid"}), &["component database"])
-        .await;
-    api.assert_rejected(initiate, json!({"blueprint_id": "illegal"}), &["illegal characters"])
-        .await;
-    api.assert_rejected(
-        initiate,
-        json!({"blueprint_id": "adopting"}),
-        &["child cannot be adopted"],
-    )
-    .await;
+    for (blueprint, expected) in [
+        ("taken", "shop already exists"),
+        ("invalid", "component database"),
+        ("illegal", "illegal characters"),
+        ("adopting", "child cannot be adopted"),
+    ] {
+        let body = json!({"blueprint_id": blueprint, "allow_reinstall": true});
+        api.assert_rejected(initiate, body, &[expected]).await;
+    }
     api.run_failing("adopting", "install", json!({}), "already a component of shop")
         .await;
     api.run("adopting", "uninstall", json!({})).await;
@@ -604,7 +609,7 @@ async fn a_change_that_cannot_succeed_leaves_the_child_as_it_was() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_preview_and_the_operation_choose_the_same_stored_blueprint() {
+async fn the_preview_and_the_operation_ignore_another_blueprint_with_the_declared_id() {
     let test = TestCluster::shared().await;
     let api = test.api(1);
     api.upload("part", DATABASE, &[]).await;
@@ -622,10 +627,12 @@ async fn the_preview_and_the_operation_choose_the_same_stored_blueprint() {
     let started = request_update(&api, "shop", json!({"blueprint_id": "new"})).await;
     assert_eq!(
         summary(&started["affected_instances"]),
-        ["add /database", "add child/cache", "add child/db"]
+        ["add /database", "add child/base"]
     );
     api.succeed(&started["execution_id"]).await;
-    assert!(data(&api, "child").await.is_string());
+    assert_eq!(api.column("/nodes?deployment_id=child", "id").await, ["base"]);
+    api.run("shop", "uninstall", json!({})).await;
+    assert_eq!(api.column("/blueprints?_sort=id", "id").await, ["new", "part", "shop"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -426,8 +426,18 @@ node_templates:
         json!({"get_secret": "pin"})
     );
 
+    let conflicting = "node_templates:
+  catalog:
+    type: cloudify.nodes.Blueprint
+    properties: {resource_config: {id: existing, blueprint_archive: small.yaml}}
+";
+    api.deploy("e", conflicting, &[("small.yaml", &small)]).await;
+    api.run_failing("e", "install", json!({}), "blueprint existing already exists")
+        .await;
+
+    api.run("e", "uninstall", json!({})).await;
     api.run("d", "uninstall", json!({})).await;
-    assert_eq!(api.column("/blueprints?_sort=id", "id").await, ["d", "existing"]);
+    assert_eq!(api.column("/blueprints?_sort=id", "id").await, ["d", "e", "existing"]);
     assert_eq!(api.column("/secrets", "key").await, ["existing"]);
 }
 

@@ -251,7 +251,7 @@ node_templates:
     let inherited = "deployment parent has deletion protection";
     api.assert_rejected("DELETE /deployments/shop?force=true", Value::Null, &[inherited])
         .await;
-    api.run_failing("parent", "stop", json!({}), inherited).await;
+    api.run("parent", "restart", json!({})).await;
     api.send("PATCH /deployments/parent", json!({"deletion_protection": false}))
         .await;
 

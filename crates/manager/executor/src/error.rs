@@ -65,6 +65,9 @@ pub enum UpdateError {
     /// The workflow would fail before its first operation.
     #[error("{0}")]
     Rejected(String),
+    /// The update needs reinstalls to which the user has not consented.
+    #[error("{}", .0.message)]
+    MissingConsent(conclave_workflow::MissingConsent),
     /// The new blueprint and the inputs do not form a valid deployment.
     #[error("{0}")]
     Validation(BlueprintError),

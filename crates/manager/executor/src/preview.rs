@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_model::{AffectedInstances, InstanceAction, WorkflowPreview};
 use conclave_store::DeploymentRows;
-use conclave_workflow::{Action, Change, Effects, PlanError, Program, Topology, WorkflowCall};
+use conclave_workflow::{Action, Change, ChildWorkflow, Effects, PlanError, Program, Topology, WorkflowCall};
 use serde_json::Value;
 
 use crate::create::StartExecutionRequest;
@@ -19,8 +19,8 @@ pub struct PlannedWorkflow {
     pub preview: WorkflowPreview,
     /// Whether the workflow first uninstalls all child deployments.
     pub uninstalls_children: bool,
-    /// The instances that may run `heal` in their child deployments.
-    pub healed_compositions: Vec<String>,
+    /// The workflow that each component may run in its child, unless that is an install or uninstall.
+    pub child_workflows: BTreeMap<String, ChildWorkflow>,
 }
 
 /// What a scaling needs besides the deployment's rows.
@@ -86,7 +86,7 @@ fn plan(
             possibly_affected_instances: grouped(forecast.possible),
         },
         uninstalls_children: forecast.uninstalls_children,
-        healed_compositions: Vec::from_iter(forecast.healed_compositions),
+        child_workflows: forecast.child_workflows,
     })
 }
 
@@ -121,7 +121,10 @@ fn start_scaling(
 
 impl From<PlanError> for UpdateError {
     fn from(error: PlanError) -> Self {
-        Self::Rejected(error.to_string())
+        match error {
+            PlanError::MissingConsent(refusal) => Self::MissingConsent(refusal),
+            error => Self::Rejected(error.to_string()),
+        }
     }
 }
 

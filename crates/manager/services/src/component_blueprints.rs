@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_executor::component::{BlueprintChoice, ComponentRecord};
-use conclave_model::{BlueprintId, ErrorCode, TenantName};
+use conclave_executor::ChangedFiles;
+use conclave_executor::component::{BlueprintChoice, BlueprintVersion, ComponentRecord, SOURCE_LABEL};
+use conclave_model::{Blueprint, BlueprintId, ErrorCode, TenantName};
 use conclave_net::{DownloadLimits, download};
 use conclave_runtime::{TempWorkDir, compute};
+use conclave_store::DeploymentRows;
 use futures::TryStreamExt;
 use serde::Deserialize;
 use serde_json::Value;
@@ -17,7 +19,7 @@ use sha2::{Digest, Sha256};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::OnceCell;
 
-use crate::blueprint_parser::{Catalog, unpack_blueprint};
+use crate::blueprint_parser::{ParsePurpose, unpack_blueprint};
 use crate::{Error, Result, Session};
 
 const DOWNLOAD_LIMITS: DownloadLimits = DownloadLimits {
@@ -96,27 +98,56 @@ impl Session {
         };
         let main = config.main_file_name.as_deref().filter(|name| !name.is_empty());
         let main = main.unwrap_or("blueprint.yaml");
-        let Some(source) = source else {
-            let id = BlueprintChoice::new(record, declared_id, None).version.id;
-            let missing = format!("blueprint_archive: the blueprint has no file or directory {archive}");
-            let stored = self.stored_child_blueprint(&id).await;
-            return stored.map(Some).map_err(|error| match error.code {
-                ErrorCode::NotFound => Error::bad_request(missing),
-                _ => error,
-            });
+        let digest = match &source {
+            Some(source) => Some(source.digest(main).await?),
+            None => None,
         };
-        if may_be_deleted {
-            return self.parse_source(source, main).await.map(Some);
-        }
-        let digest = source.digest(main).await?;
-        let choice = BlueprintChoice::new(record, declared_id, Some(&digest));
-        for version in choice.preferred.into_iter().chain([choice.version]) {
+        let may_use_stored = source.is_none() || !may_be_deleted;
+        if let Some(choice) = BlueprintChoice::new(record, declared_id, digest.as_deref()).filter(|_| may_use_stored) {
+            let version = match choice.preferred {
+                Some(preferred) if self.has_same_source(&preferred).await? => preferred,
+                _ => choice.version,
+            };
             match self.stored_child_blueprint(&version.id).await {
                 Err(error) if [ErrorCode::NotFound, ErrorCode::InvalidBlueprint].contains(&error.code) => {}
                 stored => return stored.map(Some),
             }
         }
-        self.parse_source(source, main).await.map(Some)
+        match source {
+            Some(source) => self.parse_source(source, main).await.map(Some),
+            None => Err(Error::bad_request(format!(
+                "blueprint_archive: the blueprint has no file or directory {archive}"
+            ))),
+        }
+    }
+
+    /// Returns whether the blueprint with a version's ID exists, and was uploaded from a source with its digest.
+    async fn has_same_source(&self, version: &BlueprintVersion) -> Result<bool> {
+        let stored = match self.read::<Blueprint>(version.id.as_str()).await {
+            Err(error) if error.code == ErrorCode::NotFound => return Ok(false),
+            found => found?,
+        };
+        let source = stored.labels.iter().find(|label| label.key == SOURCE_LABEL);
+        Ok(source.is_some_and(|label| Some(&label.value) == version.digest.as_ref()))
+    }
+
+    /// Compares the files of a child's current blueprint with those of its new one, which may not be stored yet.
+    pub(crate) async fn changed_child_files(
+        &self,
+        child: &DeploymentRows,
+        new: &BlueprintFiles,
+    ) -> Result<ChangedFiles> {
+        if let Some(id) = &new.id {
+            let id = BlueprintId::from(id.as_str());
+            return Ok(self.executor.changed_files(child, self.tenant()?, &id).await?);
+        }
+        let old = BlueprintFiles::stored(&child.deployment.blueprint_id);
+        let (Some(old), Some(new)) = (self.unpacked(&old).await?, self.unpacked(new).await?) else {
+            return Ok(ChangedFiles::default());
+        };
+        let [old, new] = [old.root.clone(), new.root.clone()];
+        let compare = move || std::io::Result::Ok(ChangedFiles::between(&file_digests(&old)?, &file_digests(&new)?));
+        Ok(compute(compare).await??)
     }
 
     async fn stored_child_blueprint(&self, id: &str) -> Result<ChildBlueprint> {
@@ -156,7 +187,7 @@ impl Session {
             Source::Path(entry) => unpack_into(self.tenant()?, entry.root.clone(), work_dir).await?,
         };
         Ok(ChildBlueprint {
-            plan: Box::pin(self.parse_directory(&directory.root, &main, Catalog::Ignore)).await?,
+            plan: Box::pin(self.parse_directory(&directory.root, &main, ParsePurpose::Preview)).await?,
             files: BlueprintFiles {
                 id: None,
                 unpacked: OnceCell::from(Some(directory)),

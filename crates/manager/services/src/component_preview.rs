@@ -10,8 +10,8 @@ use conclave_blueprint::functions::redact_secrets;
 use conclave_blueprint::{BlueprintError, ErrorClass, MemoryBudget, Plan, Text, Value as PlanValue};
 use conclave_executor::component::{ChildAction, ChildFacts, ChildPlan, parse_or_default};
 use conclave_executor::{
-    Assumptions, Audience, DeploymentData, Executor, PendingChanges, PlannedComponent, Preview, ReplayableSuffix,
-    UpdateError, preview_creation,
+    Assumptions, Audience, ChangedFiles, DeploymentData, Executor, PendingChanges, PlannedComponent, Preview,
+    ReplayableSuffix, UpdateError, preview_creation,
 };
 use conclave_model::{AffectedInstances, Deployment, DeploymentId, ErrorCode, InstanceAction, JsonObject, StartUpdate};
 use conclave_runtime::compute;
@@ -197,11 +197,10 @@ impl TreeWalk<'_> {
         let mut below = Vec::new();
         if is_uninstalled {
             let reader = self.session.reader()?;
-            let is_reinstall = group.action == InstanceAction::Reinstall;
             below = self
                 .session
                 .store
-                .instances_below(&reader, owner, &group.instance_ids, is_reinstall)
+                .instances_below(&reader, owner, &group.instance_ids)
                 .await?;
         }
         if condition.is_none() {
@@ -367,6 +366,7 @@ impl TreeWalk<'_> {
         };
         let plan = ChildPlan::new(&facts);
         let mut parameters = self.options.clone();
+        parameters.allow_reinstall = component.allows_reinstall;
         parameters.inputs = facts.declared_inputs;
         parameters.reset_inputs = plan.reset_inputs;
         for name in &plan.kept_inputs {
@@ -376,12 +376,13 @@ impl TreeWalk<'_> {
         }
         // The operation also updates the child if it finds a secret that was changed by hand.
         let expects_update = plan.action == ChildAction::Update || !settings.secret_names.is_empty();
+        let files = session.changed_child_files(&rows, &child.files).await?;
         let mut stale_input_error = None;
         if expects_update || plan.action == ChildAction::UpdateIfInputsDiffer {
             // Until it is known, an input that the child already has keeps its value.
             let mut placeholders = facts.unknown_inputs;
             placeholders.retain(|name| !facts.current_inputs.contains_key(name));
-            match preview_child_update(&child, rows.clone(), blueprint, &parameters, &placeholders).await {
+            match preview_child_update(&child, rows.clone(), blueprint, &files, &parameters, &placeholders).await {
                 Ok(Some(planned)) if expects_update || planned.inputs != rows.deployment.inputs => {
                     self.visit_planned(&mut child, planned).await?;
                 }
@@ -397,7 +398,7 @@ impl TreeWalk<'_> {
         }
         let names = settings.volatile_inputs.join(", ");
         child.condition = Some(format!("If the input {names} of {} changes.", settings.child_id));
-        match preview_child_update(&child, rows, blueprint, &parameters, &settings.volatile_inputs).await {
+        match preview_child_update(&child, rows, blueprint, &files, &parameters, &settings.volatile_inputs).await {
             Ok(Some(planned)) => self.visit_planned(&mut child, planned).await,
             Err(error) if error.status >= 500 => Err(error),
             Ok(None) | Err(_) => {
@@ -525,13 +526,15 @@ async fn preview_child_update(
     child: &Parent,
     rows: DeploymentRows,
     declared: &Value,
+    files: &ChangedFiles,
     parameters: &StartUpdate,
     placeholders: &[String],
 ) -> Result<Option<ChildPreview>> {
     let mut parameters = parameters.clone();
     let declared = insert_placeholders(declared.clone(), &mut parameters.inputs, placeholders)?;
-    let plan = match Executor::plan_update_of(rows, declared, parameters, child.secrets.clone()).await {
+    let plan = match Executor::plan_update_of(rows, declared, parameters, child.secrets.clone(), files.clone()).await {
         Err(UpdateError::Validation(error)) if may_be_caused_by_placeholder(&error, placeholders) => return Ok(None),
+        Err(UpdateError::MissingConsent(refusal)) => return Err(Error::bad_request(refusal.message_for_parent)),
         planned => planned?,
     };
     Ok(Some(ChildPreview {

@@ -362,6 +362,13 @@ impl From<UpdateError> for Error {
         match error {
             UpdateError::Unsupported(_) => Self::new(ErrorCode::UnsupportedChange, message),
             UpdateError::Rejected(_) => Self::bad_request(message),
+            UpdateError::MissingConsent(refusal) => {
+                let mut error = Self::bad_request(message);
+                // The operation of a component shows this message instead.
+                let for_parent = refusal.message_for_parent.into();
+                error.details.insert("message_for_parent".into(), for_parent);
+                error
+            }
             UpdateError::Validation(fault) => fault.into(),
             UpdateError::Internal(_) => Self::internal(message),
             UpdateError::Store(error) => error.into(),

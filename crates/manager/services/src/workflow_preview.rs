@@ -1,10 +1,11 @@
 //! Previews what a workflow would create, change and delete (docs/applications/workflows.md#previews).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, HashSet};
 
-use conclave_executor::StartExecutionRequest;
+use conclave_executor::{ChildWorkflow, PlannedWorkflow, StartExecutionRequest};
 use conclave_model::{
-    AffectedInstances, DEFAULT_WAIT_AFTER_FAIL, DeploymentId, InstanceAction, StartExecution, WorkflowPreview,
+    AffectedInstances, DEFAULT_WAIT_AFTER_FAIL, DeploymentId, InstanceAction, JsonObject, StartExecution,
+    WorkflowPreview,
 };
 
 use crate::component_preview::is_destructive;
@@ -39,12 +40,12 @@ impl Session {
         }
         if planned.uninstalls_children {
             for child in self.store.deployment_descendants(self.tenant()?, id).await? {
-                let planned = self.child_preview(&child, "uninstall").await?;
-                preview.affected_instances.extend(planned.affected_instances);
+                let planned = self.child_preview(&child, "uninstall", JsonObject::new()).await?;
+                preview.affected_instances.extend(planned.preview.affected_instances);
             }
         }
-        let healed = self.deleted_by_healing(id, &planned.healed_compositions).await?;
-        preview.possibly_affected_instances.extend(healed);
+        self.add_child_workflows(id, planned.child_workflows, &mut preview)
+            .await?;
         Ok(preview)
     }
 
@@ -54,80 +55,102 @@ impl Session {
         id: &DeploymentId,
         groups: &[AffectedInstances],
     ) -> Result<Vec<AffectedInstances>> {
+        let uninstalled = groups.iter().filter(|group| is_destructive(group));
+        let instances = Vec::from_iter(uninstalled.flat_map(|group| group.instance_ids.iter().cloned()));
+        if instances.is_empty() {
+            return Ok(Vec::new());
+        }
+        let below = self.store.instances_below(&self.reader()?, id, &instances).await?;
+        let removed = below.into_iter().map(|node| AffectedInstances {
+            action: InstanceAction::Remove,
+            deployment_id: Some(node.deployment.into()),
+            node_id: node.node,
+            instance_ids: node.instances,
+            reason: "Its deployment is deleted with a component.".into(),
+        });
+        Ok(removed.collect())
+    }
+
+    /// Adds what the heals and rollbacks of these components delete in their children, at any depth.
+    async fn add_child_workflows(
+        &self,
+        root: &DeploymentId,
+        workflows: BTreeMap<String, ChildWorkflow>,
+        preview: &mut WorkflowPreview,
+    ) -> Result<()> {
         let reader = self.reader()?;
-        let mut found = Vec::new();
-        for action in [InstanceAction::Remove, InstanceAction::Reinstall] {
-            let selected = groups.iter().filter(|group| group.action == action);
-            let instances = Vec::from_iter(selected.flat_map(|group| group.instance_ids.iter().cloned()));
-            if instances.is_empty() {
-                continue;
-            }
-            let is_reinstall = action == InstanceAction::Reinstall;
-            for node in self
-                .store
-                .instances_below(&reader, id, &instances, is_reinstall)
-                .await?
-            {
-                found.push(AffectedInstances {
-                    action: InstanceAction::Remove,
-                    deployment_id: Some(node.deployment.into()),
-                    node_id: node.node,
-                    instance_ids: node.instances,
-                    reason: "Its deployment is deleted with a component.".into(),
-                });
-            }
-        }
-        Ok(found)
-    }
-
-    /// Returns what the heal operations of these components may delete in their deployments, at any depth.
-    async fn deleted_by_healing(&self, id: &DeploymentId, components: &[String]) -> Result<Vec<AffectedInstances>> {
-        let mut found = Vec::new();
-        if components.is_empty() {
-            return Ok(found);
-        }
-        let below = self
-            .store
-            .instances_below(&self.reader()?, id, components, false)
-            .await?;
-        for child in BTreeSet::from_iter(below.into_iter().map(|node| node.deployment)) {
-            match self.child_preview(&child.into(), "heal").await {
-                Ok(planned) => {
-                    found.extend(planned.affected_instances);
-                    found.extend(planned.possibly_affected_instances);
+        let listed = preview
+            .affected_instances
+            .iter()
+            .filter_map(|group| group.deployment_id.clone());
+        let mut seen: HashSet<DeploymentId> = listed.chain([root.clone()]).collect();
+        let mut unvisited = vec![(root.clone(), workflows)];
+        while let Some((parent, workflows)) = unvisited.pop() {
+            for (component, workflow) in workflows {
+                let Some(child) = self.store.child_of_component(&reader, &parent, &component).await? else {
+                    continue;
+                };
+                let mut parameters = JsonObject::new();
+                let name = match workflow {
+                    ChildWorkflow::Heal { allow_reinstall } => {
+                        parameters.extend(allow_reinstall.map(|value| ("allow_reinstall".to_owned(), value.into())));
+                        "heal"
+                    }
+                    ChildWorkflow::Rollback if !child.is_adopted => "rollback",
+                    ChildWorkflow::Rollback | ChildWorkflow::Update { .. } => continue,
+                };
+                if !seen.insert(child.id.clone()) {
+                    continue;
                 }
-                // A heal that is rejected deletes nothing.
-                Err(error) if error.status == 400 => {}
-                Err(error) => return Err(error),
+                let planned = match self.child_preview(&child.id, name, parameters).await {
+                    // A workflow that is rejected deletes nothing.
+                    Err(error) if error.status == 400 => continue,
+                    planned => planned?,
+                };
+                let mut deleted = planned.preview.affected_instances;
+                deleted.extend(planned.preview.possibly_affected_instances);
+                let below = self.deleted_with_components(&child.id, &deleted).await?;
+                // A child is healed only if its component is unhealthy.
+                let list = match workflow {
+                    ChildWorkflow::Rollback => &mut preview.affected_instances,
+                    _ => &mut preview.possibly_affected_instances,
+                };
+                list.extend(deleted.into_iter().chain(below));
+                unvisited.push((child.id, planned.child_workflows));
             }
         }
-        Ok(found)
+        Ok(())
     }
 
-    /// Returns what a workflow with its default parameters deletes in a child deployment.
-    async fn child_preview(&self, child: &DeploymentId, workflow: &str) -> Result<WorkflowPreview> {
+    /// Returns what a workflow deletes in a child deployment.
+    async fn child_preview(
+        &self,
+        child: &DeploymentId,
+        workflow: &str,
+        parameters: JsonObject,
+    ) -> Result<PlannedWorkflow> {
         let start = StartExecutionRequest {
             deployment: self.affected_deployment(child).await?,
             workflow: workflow.into(),
-            parameters: serde_json::Map::new(),
+            parameters,
             creator: self.user_id(),
             is_dry_run: false,
-            allow_custom_parameters: false,
+            allow_custom_parameters: true,
             force: true,
             queue: false,
             scheduled_for: None,
             wait_after_fail: DEFAULT_WAIT_AFTER_FAIL,
         };
-        let mut preview = self.executor.preview(start).await?.preview;
+        let mut planned = self.executor.preview(start).await?;
         for groups in [
-            &mut preview.affected_instances,
-            &mut preview.possibly_affected_instances,
+            &mut planned.preview.affected_instances,
+            &mut planned.preview.possibly_affected_instances,
         ] {
             groups.retain(is_destructive);
             for group in groups {
                 group.deployment_id = Some(child.clone());
             }
         }
-        Ok(preview)
+        Ok(planned)
     }
 }

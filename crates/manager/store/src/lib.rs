@@ -59,7 +59,7 @@ pub use connection::pool::{Store, StoreOptions};
 pub use connection::probe::{ActiveExecution, Heartbeat, ProbeSession, ServerFacts};
 pub use connection::request_transaction;
 pub use connection::retry::{Transient, request_retry, retry_on_unavailable};
-pub use deployments::children::{COMPONENT_LABEL, NodeInstances};
+pub use deployments::children::{COMPONENT_LABEL, ComponentChild, NodeInstances};
 pub use deployments::dependencies::{ComputedDependency, NewDependency};
 pub use deployments::deployment_groups::{GroupChange, GroupMember, GroupMembers};
 pub use deployments::evaluation::{DeploymentInfo, InstanceRow, NodeRow, TenantUser};

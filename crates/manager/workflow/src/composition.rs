@@ -13,16 +13,24 @@ const START_WORKFLOW: &str = "cloudify_types.component.execute_start";
 const DELETE: &str = "cloudify_types.component.delete";
 const START_WORKFLOW_FOR_REINSTALL: &str = "cloudify_types.component.execute_start_for_reinstall";
 const DELETE_FOR_REINSTALL: &str = "cloudify_types.component.delete_for_reinstall";
-/// Each function of an uninstall, and its variant that keeps a deployment which the instance has not created.
+const HEAL: &str = "cloudify_types.component.heal";
+const UPDATE: &str = "cloudify_types.component.update";
+const DISCONNECT: &str = "cloudify_types.shared_resource.disconnect_deployment";
+const PREPARE_RECONNECTION: &str = "cloudify_types.shared_resource.prepare_reconnection";
+/// The input of [`START_WORKFLOW`] that names the child's workflow.
+const WORKFLOW_INPUT: &str = "workflow_id";
+/// The input of [`HEAL`] and [`UPDATE`] with the `allow_reinstall` for the child. Version 0.6 ignores it.
+const CONSENT_INPUT: &str = "_allow_reinstall";
+/// The workflows whose request is itself the consent to delete.
+const REMOVING_WORKFLOWS: [&str; 3] = ["uninstall", "reinstall", "rollback"];
+/// Each function of an uninstall, and its variant that keeps a deployment which the instance has not created. Only
+/// version 0.6 needs the variants of a component, because it otherwise deletes an adopted child.
 const REINSTALL_VARIANTS: [(&str, &str); 3] = [
-    (
-        "cloudify_types.shared_resource.disconnect_deployment",
-        "cloudify_types.shared_resource.prepare_reconnection",
-    ),
+    (DISCONNECT, PREPARE_RECONNECTION),
     (START_WORKFLOW, START_WORKFLOW_FOR_REINSTALL),
     (DELETE, DELETE_FOR_REINSTALL),
 ];
-const ROLLBACK_VARIANTS: [(&str, &str); 1] = [("cloudify_types.component.update", "cloudify_types.component.revert")];
+const ROLLBACK_VARIANTS: [(&str, &str); 1] = [(UPDATE, "cloudify_types.component.revert")];
 
 /// The way in which an instance stands for another deployment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +39,14 @@ pub enum Composition {
     Component,
     /// The instance only uses the deployment.
     SharedResource,
+}
+
+/// A workflow that a component runs in its child, and that deletes only some of the child's instances.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChildWorkflow {
+    Heal { allow_reinstall: Option<bool> },
+    Update { allow_reinstall: bool },
+    Rollback,
 }
 
 impl Composition {
@@ -87,17 +103,96 @@ impl OperationTask {
         self
     }
 
-    /// Returns whether this operation uninstalls or deletes the child of a component.
+    /// Returns whether this operation asks the other deployment to remove instances. A child's heal or update does not
+    /// count, because it deletes only with the consent that [`Graph::passing_consent`] gives it, or with its own label.
     pub(crate) fn removes_child(&self) -> bool {
         match self.function.as_str() {
-            DELETE | DELETE_FOR_REINSTALL => true,
-            START_WORKFLOW | START_WORKFLOW_FOR_REINSTALL => self.inputs["workflow_id"] == "uninstall",
-            _ => false,
+            DELETE | DELETE_FOR_REINSTALL | DISCONNECT | PREPARE_RECONNECTION => true,
+            _ => (self.started_workflow()).is_some_and(|workflow| REMOVING_WORKFLOWS.contains(&workflow)),
         }
+    }
+
+    pub(crate) fn child_workflow(&self) -> Option<ChildWorkflow> {
+        let allow_reinstall = self.inputs[CONSENT_INPUT].as_bool();
+        match self.function.as_str() {
+            HEAL => Some(ChildWorkflow::Heal { allow_reinstall }),
+            UPDATE => Some(ChildWorkflow::Update {
+                allow_reinstall: allow_reinstall == Some(true),
+            }),
+            _ => (self.started_workflow() == Some("rollback")).then_some(ChildWorkflow::Rollback),
+        }
+    }
+
+    /// Adapts a `stop` or `start` operation that is not part of an uninstall or install. The types of all releases map
+    /// these operations to the child's `uninstall` and `install`.
+    pub(crate) fn keeping_child_installed(mut self) -> Self {
+        let name = self.operation.rsplit('.').next();
+        let workflow = match (name, self.started_workflow()) {
+            (Some("stop"), Some("uninstall")) => "stop",
+            (Some("start"), Some("install")) => "start",
+            _ => return self,
+        };
+        self.set_input(WORKFLOW_INPUT, Some(workflow.into()));
+        self
+    }
+
+    /// Copies what the planner has chosen for the child from a stored call, whose inputs this call replaces.
+    pub(crate) fn with_child_request_of(mut self, stored: &Self) -> Self {
+        if let Some(workflow @ ("stop" | "start" | "rollback")) = stored.started_workflow() {
+            self.set_input(WORKFLOW_INPUT, Some(workflow.into()));
+        }
+        if stored.function == HEAL {
+            self.set_input(CONSENT_INPUT, stored.inputs.get(CONSENT_INPUT).cloned());
+        }
+        self
+    }
+
+    /// Returns the workflow that this operation starts in the child, unless a function computes its name.
+    fn started_workflow(&self) -> Option<&str> {
+        if ![START_WORKFLOW, START_WORKFLOW_FOR_REINSTALL].contains(&self.function.as_str()) {
+            return None;
+        }
+        self.inputs.get(WORKFLOW_INPUT).map_or(Some("install"), Value::as_str)
+    }
+
+    /// Sets an input, or removes it if there is no value.
+    fn set_input(&mut self, name: &str, value: Option<Value>) {
+        let mut inputs = match self.inputs.take() {
+            Value::Object(inputs) => inputs,
+            _ => serde_json::Map::new(),
+        };
+        match value {
+            Some(value) => inputs.insert(name.to_owned(), value),
+            None => inputs.remove(name),
+        };
+        self.inputs = Value::Object(inputs);
     }
 }
 
 impl Graph {
+    /// Gives the heal or update of each component's child the `allow_reinstall` that `consent_of` returns for the
+    /// component's instance.
+    pub(crate) fn passing_consent(mut self, consent_of: impl Fn(&str) -> Option<bool>) -> Self {
+        for call in self.operations_mut() {
+            if [HEAL, UPDATE].contains(&call.function.as_str()) {
+                let consent = consent_of(&call.instance);
+                call.set_input(CONSENT_INPUT, consent.map(Value::Bool));
+            }
+        }
+        self
+    }
+
+    /// Adapts the rollback of incomplete installs. It deletes nothing of an instance that has only failed to start, so
+    /// the child of such a component is rolled back too, instead of uninstalled.
+    pub(crate) fn rolling_back_children(mut self) -> Self {
+        for call in self.operations_mut() {
+            if call.started_workflow() == Some("uninstall") {
+                call.set_input(WORKFLOW_INPUT, Some("rollback".into()));
+            }
+        }
+        self
+    }
+
     /// Adapts an uninstall for the instances that are installed again afterwards.
     pub(crate) fn keeping_shared_deployments(self, is_reinstalled: impl Fn(&str) -> bool) -> Self {
         self.with_variants(&REINSTALL_VARIANTS, is_reinstalled)
@@ -109,14 +204,20 @@ impl Graph {
     }
 
     fn with_variants(mut self, variants: &[(&str, &str)], is_selected: impl Fn(&str) -> bool) -> Self {
-        for task in &mut self.tasks {
-            if let TaskKind::Operation(call) = &mut task.kind
-                && let Some((_, variant)) = variants.iter().find(|(function, _)| call.function == *function)
+        for call in self.operations_mut() {
+            if let Some((_, variant)) = variants.iter().find(|(function, _)| call.function == *function)
                 && is_selected(&call.instance)
             {
                 call.function = (*variant).to_owned();
             }
         }
         self
+    }
+
+    fn operations_mut(&mut self) -> impl Iterator<Item = &mut OperationTask> {
+        self.tasks.iter_mut().filter_map(|task| match &mut task.kind {
+            TaskKind::Operation(call) => Some(&mut **call),
+            _ => None,
+        })
     }
 }

@@ -1,14 +1,14 @@
 //! Finds the components and shared resources in a plan, and what an update means for their deployments. This module
 //! does no I/O.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use conclave_blueprint::plan::Node;
 use conclave_blueprint::{Plan, Value as PlanValue};
 use conclave_model::{AffectedInstances, InstanceAction};
 use conclave_operations::component::{ComponentRecord, ComponentSettings, is_renamed, parse_or_default};
 use conclave_store::DeploymentRows;
-use conclave_workflow::{Composition, UpdateDiff};
+use conclave_workflow::{ChildWorkflow, Composition, UpdateDiff};
 use serde_json::{Value, json};
 
 /// An instance of a component that exists after an update, and is or will be installed.
@@ -24,6 +24,8 @@ pub struct PlannedComponent {
     pub is_reinstalled: bool,
     /// The ID of the child that the instance has before the update.
     pub former_child: Option<String>,
+    /// Whether the update of the child gets the consent to its reinstalls.
+    pub allows_reinstall: bool,
     /// Whether the node's secrets may have other values than before.
     pub has_new_secrets: bool,
     /// Whether it depends on a node that the update installs, which may provide a blueprint, plugin or secret.
@@ -72,6 +74,7 @@ pub(super) fn planned_components(
     plan: &Plan,
     rows: Option<&DeploymentRows>,
     affected: &[AffectedInstances],
+    child_workflows: &BTreeMap<String, ChildWorkflow>,
 ) -> Vec<PlannedComponent> {
     let nodes: HashMap<&str, &Node> = plan.nodes.iter().map(|node| (&*node.name, node)).collect();
     let is_install =
@@ -105,6 +108,7 @@ pub(super) fn planned_components(
                 record: runtime_properties.map(parse_or_default),
                 is_reinstalled: actions.get(id) == Some(&InstanceAction::Reinstall),
                 former_child: old_record.and_then(|record| record.child_id().map(str::to_owned)),
+                allows_reinstall: child_workflows.get(id) == Some(&ChildWorkflow::Update { allow_reinstall: true }),
                 has_new_secrets: has_functions || old_settings.as_ref().is_some_and(|old| old.secrets != *secrets),
                 depends_on_install: dependencies.iter().any(|other| installed_nodes.contains(&*other.name)),
                 depends_on_change: dependencies.iter().any(may_change),

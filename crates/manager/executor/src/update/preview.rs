@@ -52,7 +52,7 @@ pub(super) fn preview_update(
     Preview {
         possibly_affected: grouped(forecast.possible),
         pending: grouped(pending),
-        components: planned_components(plan, Some(rows), &affected),
+        components: planned_components(plan, Some(rows), &affected, &forecast.child_workflows),
         affected,
     }
 }
@@ -71,6 +71,20 @@ pub(super) fn pending_steps(declared: &UpdateDiff, with_pending: &UpdateDiff, to
     for node in nodes_of(&with_pending.changed, &declared.changed) {
         let entity = path(&["nodes", node, "pending_reinstall"]);
         steps.push(Step::new(StepAction::Modify, EntityType::Property, entity));
+    }
+    steps
+}
+
+/// Returns a step for each changed file that `update` operations apply. `cfy` would announce a reinstall for the step of
+/// any other node.
+pub(super) fn file_steps(difference: &UpdateDiff, forecast: &Forecast) -> Vec<Step> {
+    let updates = forecast.certain.iter().filter(|change| change.action == Action::Update);
+    let mut steps = Vec::new();
+    for node in BTreeSet::from_iter(updates.map(|change| change.node.as_str())) {
+        for file in difference.changed_files.get(node).into_iter().flatten() {
+            let entity = ["nodes", node, "files", file].map(|name| EntityIdSegment::Name(name.into()));
+            steps.push(Step::new(StepAction::Modify, EntityType::Property, entity.to_vec()));
+        }
     }
     steps
 }
@@ -113,7 +127,7 @@ pub fn preview_creation(plan: &Plan, instances: &[Instance]) -> Preview {
         reason: "Its deployment is created.",
     }));
     Preview {
-        components: planned_components(plan, None, &affected),
+        components: planned_components(plan, None, &affected, &BTreeMap::new()),
         affected,
         ..Preview::default()
     }

@@ -10,7 +10,7 @@ mod properties;
 mod tests;
 
 pub(crate) use plan::PlanRequest;
-pub use plan::{BlueprintChoice, ChildAction, ChildFacts, ChildPlan, is_renamed};
+pub use plan::{BlueprintChoice, ChildAction, ChildFacts, ChildPlan, SOURCE_LABEL, is_renamed};
 pub use properties::{
     BlueprintVersion, ComponentRecord, ComponentSettings, DeploymentConfig, ResourceConfig, parse_or_default,
 };

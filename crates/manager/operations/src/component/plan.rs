@@ -8,45 +8,45 @@ use super::{BlueprintVersion, ComponentRecord};
 /// The number of characters of a digest in the ID of a blueprint.
 const DIGEST_CHARS: usize = 8;
 
-/// The blueprint for a component's `blueprint_archive`. A blueprint that a deployment uses cannot be replaced, so each
-/// further version of the source has its own ID.
+/// The label in which an uploaded blueprint has the digest of its source.
+pub const SOURCE_LABEL: &str = "conclave-source-digest";
+
+/// The blueprint for a component's `blueprint_archive`. Each version of the source has its own ID, because the declared
+/// ID may belong to any other blueprint.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct BlueprintChoice {
-    /// The child uses this version if it is already stored.
+    /// The child uses this version if it is stored, and its [`SOURCE_LABEL`] has the same digest.
     pub preferred: Option<BlueprintVersion>,
     /// The child otherwise uses this version, which is uploaded unless it is stored.
     pub version: BlueprintVersion,
 }
 
 impl BlueprintChoice {
-    /// Chooses the blueprint for a source with this digest, which is `None` if the source is missing.
-    pub fn new(record: &ComponentRecord, declared_id: &str, digest: Option<&str>) -> Self {
-        let version_with_id = |id: String| BlueprintVersion {
-            id,
-            declared_id: declared_id.to_owned(),
-            digest: digest.map(str::to_owned),
-        };
+    /// Chooses the blueprint for a source with this digest, which is `None` if the source is missing. Without its
+    /// source, a component keeps the blueprint that it has, and a new component has no choice.
+    pub fn new(record: &ComponentRecord, declared_id: &str, digest: Option<&str>) -> Option<Self> {
         let only = |version| Self {
             preferred: None,
             version,
         };
-        let first = version_with_id(declared_id.to_owned());
         let mut used = record.blueprint_versions();
         used.retain(|version| version.declared_id == declared_id);
         let Some(digest) = digest else {
-            // Without its source, a component keeps the blueprint that it has.
-            return only(used.pop().unwrap_or(first));
+            return used.pop().map(only);
         };
-        let further = version_with_id(format!("{declared_id}-{digest:.DIGEST_CHARS$}"));
-        if used.is_empty() {
-            // After an update, the declared ID holds an older version, which a new instance must not use.
-            return Self {
-                preferred: Some(further),
-                version: first,
-            };
+        let version_with_id = |id: String| BlueprintVersion {
+            id,
+            declared_id: declared_id.to_owned(),
+            digest: Some(digest.to_owned()),
+        };
+        used.retain(|version| version.digest.as_deref() == Some(digest));
+        if let Some(version) = used.pop() {
+            return Some(only(version));
         }
-        used.retain(|version| version.digest == further.digest);
-        only(used.pop().unwrap_or(further))
+        Some(Self {
+            preferred: Some(version_with_id(declared_id.to_owned())),
+            version: version_with_id(format!("{declared_id}-{digest:.DIGEST_CHARS$}")),
+        })
     }
 }
 

@@ -57,26 +57,31 @@ fn child_keeps_the_value_of_a_secret_until_it_changes() {
 }
 
 #[test]
-fn each_further_version_of_a_blueprint_gets_its_own_id() {
+fn each_version_of_a_blueprint_gets_its_own_id() {
     let candidates = |properties: &Value, digest| {
         let choice = BlueprintChoice::new(&parse_or_default(properties), "db", digest);
+        let Some(choice) = choice else {
+            return Vec::new();
+        };
         let versions = choice.preferred.into_iter().chain([choice.version]);
         Vec::from_iter(versions.map(|version| version.id))
     };
-    assert_eq!(candidates(&json!({}), Some("0123456789")), ["db-01234567", "db"]);
-    assert_eq!(candidates(&json!({}), None), ["db"]);
+    assert_eq!(candidates(&json!({}), Some("0123456789")), ["db", "db-01234567"]);
+    assert!(candidates(&json!({}), None).is_empty());
     let updated = json!({"deployment": "malformed", "_blueprints": [
         {"id": "db", "declared_id": "db", "digest": "a"},
         {"id": "db-b", "declared_id": "db", "digest": "b"},
         {"id": "other", "declared_id": "other", "digest": "c"},
     ]});
     assert_eq!(candidates(&updated, Some("a")), ["db"]);
-    assert_eq!(candidates(&updated, Some("c")), ["db-c"]);
+    assert_eq!(candidates(&updated, Some("c")), ["db", "db-c"]);
     assert_eq!(candidates(&updated, None), ["db-b"]);
     let migrated = json!({"blueprint": {"id": "db", "blueprint_archive": "db.zip"}});
-    assert_eq!(candidates(&migrated, Some("a")), ["db-a"]);
+    assert_eq!(candidates(&migrated, Some("a")), ["db", "db-a"]);
+    assert_eq!(candidates(&migrated, None), ["db"]);
     let external = json!({"blueprint": {"id": "db", "blueprint_archive": null}});
-    assert_eq!(candidates(&external, Some("a")), ["db-a", "db"]);
+    assert_eq!(candidates(&external, Some("a")), ["db", "db-a"]);
+    assert!(candidates(&external, None).is_empty());
 }
 
 #[test]

@@ -67,7 +67,8 @@ class Model:
         if not child:
             return None, None
         outcome = own and lifecycle.Outcome(own.step, own.status == "terminated", own is child.executions[-1])
-        return lifecycle.Child(child.is_installed, bool(child.active()), child.version != self.version), outcome
+        is_outdated = child.version != self.version
+        return lifecycle.Child(child.is_installed, bool(child.active()), is_outdated, child.data is not None), outcome
 
     def perform(self, step, goal, fault_rate):
         if step is Step.CREATE:
@@ -77,9 +78,11 @@ class Model:
             self.child.finish_active(self.rng.random() >= fault_rate)
         elif step is Step.DELETE:
             assert goal is Goal.DELETED and not self.child.active(), f"{goal} deleted the child"
+            assert self.child.data is None, "the child was deleted before its resources"
             self.child = None
         else:
-            assert step is not Step.UNINSTALL or goal is Goal.UNINSTALLED, f"{goal} uninstalled the child"
+            is_removal = goal in (Goal.UNINSTALLED, Goal.DELETED)
+            assert step is not Step.UNINSTALL or is_removal, f"{goal} uninstalled the child"
             assert step is not Step.UPDATE or not self.child.active(), "a busy child was updated"
             self.notes[goal] = Execution(step, self.version)
             self.child.executions.append(self.notes[goal])

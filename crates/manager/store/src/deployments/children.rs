@@ -11,6 +11,15 @@ use crate::{Store, StoreError, TenantUser};
 /// The label that names the node instance that has created a deployment as its component.
 pub const COMPONENT_LABEL: &str = "csys-component-instance";
 
+/// The condition that a component has only adopted the target of its dependency `i`, and so never removes it. Cloudify
+/// and early releases have not recorded an adoption, so the node's property counts too.
+pub(crate) const IS_ADOPTED: &str = "EXISTS (SELECT FROM node_instances adopter
+    JOIN nodes declared ON declared.deployment_row_id = adopter.deployment_row_id AND declared.id = adopter.node_id
+    WHERE adopter.deployment_row_id = i.source_row_id
+        AND adopter.id = substr(i.dependency_creator, length('component.') + 1)
+        AND (adopter.runtime_properties ? '_adopted_by'
+            OR declared.properties #>> '{resource_config,deployment,external_resource}' = 'true'))";
+
 /// Gives the private children of a deployment's components, at any depth, that deployment's owner and visibility.
 /// Otherwise a user who may uninstall the deployment would not find them.
 pub(crate) async fn align_private_components(
@@ -47,6 +56,13 @@ pub struct NodeInstances {
     pub instances: Vec<String>,
 }
 
+/// The deployment of a component instance.
+#[derive(Debug, Clone)]
+pub struct ComponentChild {
+    pub id: DeploymentId,
+    pub is_adopted: bool,
+}
+
 impl Store {
     /// Returns whether a node instance is a component of an execution's deployment.
     pub async fn is_component_of_execution(
@@ -63,13 +79,12 @@ impl Store {
     }
 
     /// Returns the installed instances in the children of these component instances, at any depth. Children that the
-    /// reader cannot see are left out, and so are the adopted children that a reinstall keeps.
+    /// reader cannot see are left out, and so are the adopted children that an uninstall keeps.
     pub async fn instances_below(
         &self,
         reader: &TenantUser,
         deployment: &DeploymentId,
         instances: &[String],
-        is_reinstall: bool,
     ) -> Result<Vec<NodeInstances>, StoreError> {
         let sql = format!(
             "WITH RECURSIVE below (row_id) AS (
@@ -77,11 +92,10 @@ impl Store {
                     JOIN deployments c ON c.tenant_name = $1 AND c.id = i.target_id
                     WHERE d.tenant_name = $1 AND d.id = $3 AND i.dependency_creator LIKE 'component.%'
                         AND substr(i.dependency_creator, length('component.') + 1) = ANY($4)
-                        AND NOT ($5 AND EXISTS (SELECT FROM node_instances n WHERE n.deployment_row_id = d.row_id
-                            AND 'component.' || n.id = i.dependency_creator AND n.runtime_properties ? '_adopted_by'))
+                        AND NOT {IS_ADOPTED}
                 UNION SELECT c.row_id FROM below b JOIN inter_deployment_dependencies i ON i.source_row_id = b.row_id
                     JOIN deployments c ON c.tenant_name = $1 AND c.id = i.target_id
-                    WHERE i.dependency_creator LIKE 'component.%')
+                    WHERE i.dependency_creator LIKE 'component.%' AND NOT {IS_ADOPTED})
             SELECT c.id AS deployment, n.node_id AS node, array_agg(n.id ORDER BY n.index) AS instances
             FROM below JOIN deployments c USING (row_id) JOIN node_instances n ON n.deployment_row_id = c.row_id
             WHERE n.state NOT IN ('uninitialized', 'deleted') AND {} GROUP BY 1, 2 ORDER BY 1, 2",
@@ -89,13 +103,31 @@ impl Store {
         );
         let client = self.client().await?;
         let rows = client
-            .read(
-                &sql,
-                &[&reader.tenant, &reader.user, &deployment, &instances, &is_reinstall],
-            )
+            .read(&sql, &[&reader.tenant, &reader.user, &deployment, &instances])
             .await?;
         let node = |row: tokio_postgres::Row| from_row! { row => NodeInstances, deployment, node, instances };
         Ok(rows.into_iter().map(node).collect())
+    }
+
+    /// Returns the child of a component instance, unless it has none in this tenant that the reader can see.
+    pub async fn child_of_component(
+        &self,
+        reader: &TenantUser,
+        deployment: &DeploymentId,
+        instance: &str,
+    ) -> Result<Option<ComponentChild>, StoreError> {
+        let sql = format!(
+            "SELECT c.id, {IS_ADOPTED} AS is_adopted
+            FROM deployments d JOIN inter_deployment_dependencies i ON i.source_row_id = d.row_id
+            JOIN deployments c ON c.tenant_name = $1 AND c.id = i.target_id
+            WHERE d.tenant_name = $1 AND d.id = $3 AND i.dependency_creator = 'component.' || $4::text AND {} LIMIT 1",
+            row_visible_condition("c", "$1", "$2")
+        );
+        let client = self.client().await?;
+        let row = client
+            .read_opt(&sql, &[&reader.tenant, &reader.user, &deployment, &instance])
+            .await?;
+        Ok(row.map(|row| from_row! { row => ComponentChild, id, is_adopted }))
     }
 
     /// Returns the child deployments of an execution's deployment.

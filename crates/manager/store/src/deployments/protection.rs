@@ -2,6 +2,7 @@
 //! protection forbids.
 
 use crate::connection::Transaction;
+use crate::deployments::children::IS_ADOPTED;
 use crate::users::access::id_if_visible;
 use crate::{Store, StoreError, TenantUser, WritableResource};
 use conclave_model::{DeploymentId, NodeInstanceId, TenantName};
@@ -11,13 +12,15 @@ pub const PROTECTION_LABEL: &str = "csys-deletion-protection";
 
 /// Selects the protected deployments among a deployment and the parents that own it as a component, and then those
 /// among its components, each with the instance that contains it. A parent that is uninstalling the instance
-/// has passed this check itself. It names only the deployments that the user `$4` can see.
+/// has passed this check itself. It names only the deployments that the user `$4` can see. An uninstall keeps an
+/// adopted child, so the protection of that child does not restrict its parent.
 fn select_protected() -> String {
     let visible_id = id_if_visible("d", "$1", "$4::text");
     format!(
         "WITH RECURSIVE components AS NOT MATERIALIZED (
-        SELECT source_row_id, target_id, substr(dependency_creator, length('component.') + 1) AS instance
-        FROM inter_deployment_dependencies WHERE tenant_name = $1 AND dependency_creator LIKE 'component.%'),
+        SELECT source_row_id, target_id, substr(dependency_creator, length('component.') + 1) AS instance,
+            {IS_ADOPTED} AS is_adopted
+        FROM inter_deployment_dependencies i WHERE tenant_name = $1 AND dependency_creator LIKE 'component.%'),
     above (row_id, id) AS (
         SELECT row_id, id FROM deployments WHERE tenant_name = $1 AND id = $2
         UNION SELECT p.row_id, p.id FROM above a JOIN components c ON c.target_id = a.id
@@ -29,7 +32,7 @@ fn select_protected() -> String {
     below (row_id, instance) AS (
         SELECT row_id, NULL::text FROM deployments WHERE tenant_name = $1 AND id = $2
         UNION SELECT d.row_id, coalesce(b.instance, c.instance) FROM below b
-            JOIN components c ON c.source_row_id = b.row_id
+            JOIN components c ON c.source_row_id = b.row_id AND NOT c.is_adopted
             JOIN deployments d ON d.tenant_name = $1 AND d.id = c.target_id)
     SELECT CASE WHEN d.id = $2 THEN d.id ELSE {visible_id} END AS id, related.instance
     FROM (SELECT row_id, NULL::text AS instance FROM above UNION SELECT row_id, instance FROM below) related

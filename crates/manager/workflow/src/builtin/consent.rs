@@ -2,6 +2,7 @@
 //!
 //! The planner, the preview and the executor's check of pending removals all ask [`Program::consent`].
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
 use serde_json::Value;
@@ -111,6 +112,48 @@ pub(super) fn of_update(planner: &PhasePlanner<'_>, topology: &Topology) -> Cons
     }
     named.extend(planner.difference.removed.iter().map(String::as_str));
     Consent::for_named(topology, &named)
+}
+
+/// Returns a function that gives the `allow_reinstall` for the heal of each component's child.
+pub(super) fn of_child_heals<'p>(parameters: &'p Value, topology: &'p Topology) -> impl Fn(&str) -> Option<bool> + 'p {
+    let consent = OnceCell::new();
+    move |component| {
+        if parameters["allow_reinstall"] == false {
+            return Some(false);
+        }
+        // An instance that is not installed needs no consent itself, but it may name a deployment to adopt.
+        let consent = consent.get_or_init(|| of_heal(parameters, topology));
+        (topology.is_installed(component) && consent.covers(component)).then_some(true)
+    }
+}
+
+/// Returns the `allow_reinstall` for the update of a component's child. The other options of an update select the
+/// parent's own instances, so they give no consent in the child.
+pub(super) fn of_child_update(parameters: &Value, topology: &Topology, component: &str) -> Option<bool> {
+    (is_set(parameters, "allow_reinstall") || is_disposable(topology, component)).then_some(true)
+}
+
+/// The refusal of an update.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MissingConsent {
+    pub message: String,
+    /// The message for the user who updates a parent, whose options do not select this deployment's instances.
+    pub message_for_parent: String,
+}
+
+/// Describes the instances that the update of a component's child would delete, and the label that allows that.
+pub(super) fn refusal_for_parent(topology: &Topology, deleted: &BTreeSet<&str>) -> String {
+    let nodes = BTreeSet::from_iter(deleted.iter().map(|id| topology.node_of(id)));
+    let labels = Vec::from_iter(nodes.iter().map(|node| format!("{ALLOW_REINSTALL_LABEL}:{node}")));
+    let child = &topology.deployment;
+    format!(
+        "only a reinstall can apply the changes in the child deployment {child}. It would delete: {}. Give the changed \
+         nodes an `update` operation that applies the changes in place. To reinstall them instead, run \
+         `cfy deployments labels add {} {child}`, and repeat the update. That label also allows later reinstalls until \
+         you delete it. With `--skip-reinstall`, the changes are only stored",
+        Vec::from_iter(deleted.iter().copied()).join(", "),
+        labels.join(",")
+    )
 }
 
 impl Program {

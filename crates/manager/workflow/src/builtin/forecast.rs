@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::update_selection::{CONTAINER_IS_REINSTALLED, PhasePlanner};
 use super::{Effect, Kind, NextAction, Phase, PlanError, Program, UPDATE_OPERATIONS, UpdateDiff, VERIFY, heal, update};
+use crate::composition::ChildWorkflow;
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, Lifecycle, Milestone, OperationTask, TaskKind};
 use crate::topology::Topology;
@@ -39,8 +40,8 @@ pub struct Forecast {
     pub certain: Vec<Change>,
     /// The further deletions, reinstalls and creations that a drift or a failure can cause.
     pub possible: Vec<Change>,
-    /// The components and shared resources that may run `heal` in their deployments.
-    pub healed_compositions: BTreeSet<String>,
+    /// The workflow that each component may run in its child, unless that is an install or uninstall.
+    pub child_workflows: BTreeMap<String, ChildWorkflow>,
     pub uninstalls_children: bool,
 }
 
@@ -98,7 +99,7 @@ struct Simulation<'p> {
     topology: Topology,
     completed: Vec<Phase>,
     changes: BTreeMap<String, (Action, &'static str)>,
-    healed_compositions: BTreeSet<String>,
+    child_workflows: BTreeMap<String, ChildWorkflow>,
     uninstalls_children: bool,
     checks_drift: bool,
     /// Whether the run had an operation that fails in a scenario with failures.
@@ -125,9 +126,9 @@ impl Program {
         };
         let is_deleted = |(action, _): &(Action, &str)| matches!(action, Action::Delete | Action::Reinstall);
         let mut possible = BTreeMap::new();
-        let mut healed_compositions = expected.healed_compositions.clone();
+        let mut child_workflows = expected.child_workflows.clone();
         for mut adverse in expected.adverse_runs(topology) {
-            healed_compositions.append(&mut adverse.healed_compositions);
+            child_workflows.append(&mut adverse.child_workflows);
             let condition = adverse.scenario.condition(self.kind);
             for (instance, (action, reason)) in std::mem::take(&mut adverse.changes) {
                 let is_certain = expected.changes.get(&instance).is_some_and(is_deleted);
@@ -143,7 +144,7 @@ impl Program {
         Ok(Forecast {
             certain: list(&expected.changes),
             possible: list(&possible),
-            healed_compositions,
+            child_workflows,
             uninstalls_children: expected.uninstalls_children,
         })
     }
@@ -158,7 +159,7 @@ impl<'p> Simulation<'p> {
             topology: topology.clone(),
             completed: Vec::new(),
             changes: BTreeMap::new(),
-            healed_compositions: BTreeSet::new(),
+            child_workflows: BTreeMap::new(),
             uninstalls_children: false,
             checks_drift: false,
             can_fail: false,
@@ -235,6 +236,11 @@ impl<'p> Simulation<'p> {
     fn record_changes(&mut self, phase: &str, graph: &Graph) {
         let mut found = BTreeMap::new();
         for task in &graph.tasks {
+            // The child's own forecast tells what its rollback deletes.
+            if matches!(&task.kind, TaskKind::Operation(call) if call.child_workflow() == Some(ChildWorkflow::Rollback))
+            {
+                continue;
+            }
             if let Some(id) = task.removed_instance().filter(|id| self.topology.is_installed(id)) {
                 found.insert(id, Action::Delete);
             }
@@ -251,9 +257,13 @@ impl<'p> Simulation<'p> {
                 _ => {}
             }
         }
+        let planner = PhasePlanner::new(&self.program.call.parameters, &self.completed, &self.effects.difference);
+        let update_reason = |id: &str| match planner.in_place_reason(&self.topology, id) {
+            Some(reason) if !planner.has_changed(id) => reason,
+            _ => "Its properties or operations changed.",
+        };
         let mut reasons = BTreeMap::new();
         if self.program.kind == Kind::Update && phase == update::REINSTALL_UNINSTALL {
-            let planner = PhasePlanner::new(&self.program.call.parameters, &self.completed, &self.effects.difference);
             reasons = planner.reinstall_reasons(&self.topology);
         }
         for (id, action) in found {
@@ -263,7 +273,7 @@ impl<'p> Simulation<'p> {
                 (_, Action::Delete) => (action, reasons.get(id).copied().unwrap_or(UNINSTALLED)),
                 (Some(earlier), _) => earlier,
                 (None, Action::Create) => (action, INSTALLED),
-                (None, _) if self.program.kind == Kind::Update => (action, "Its properties or operations changed."),
+                (None, _) if self.program.kind == Kind::Update => (action, update_reason(id)),
                 (None, _) => (action, "The workflow runs its heal or update operations."),
             };
             self.changes.insert(id.to_owned(), change);
@@ -296,8 +306,8 @@ impl<'p> Simulation<'p> {
                     // The failure of a component fails the workflow, and reinstalls nothing.
                     let can_fail = is_repair && !self.topology.is_composition(owner);
                     self.can_fail |= can_fail;
-                    if call.operation == heal::HEAL && self.topology.is_composition(owner) {
-                        self.healed_compositions.insert(owner.to_owned());
+                    if let Some(workflow) = call.child_workflow() {
+                        self.child_workflows.insert(owner.to_owned(), workflow);
                     }
                     self.store_check_result(call);
                     if can_fail && self.scenario.has_failures {

@@ -14,19 +14,23 @@ mod reinstall;
 mod scale;
 mod update;
 mod update_pending;
+mod update_rollback;
 mod update_selection;
+mod update_unapplied;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use conclave_types::OperationState;
 use serde_json::Value;
 
-pub use consent::{ALLOW_REINSTALL_LABEL, Consent};
+pub use consent::{ALLOW_REINSTALL_LABEL, Consent, MissingConsent};
 pub use forecast::{Action, Change, Effects, Forecast};
 pub use scale::Scaling;
 use update::UPDATE_OPERATIONS;
 pub use update::{Link, UpdateDiff};
 pub use update_pending::PendingChanges;
+pub use update_rollback::RollbackResult;
+pub use update_unapplied::KeptCount;
 
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, OnFailure, TaskKind};
@@ -66,6 +70,9 @@ pub enum PlanError {
     /// A precondition of the workflow is not met.
     #[error("{0}")]
     Rejected(String),
+    /// An update needs reinstalls to which the user has not consented.
+    #[error("{}", .0.message)]
+    MissingConsent(MissingConsent),
 }
 
 /// A completed phase.
@@ -78,6 +85,10 @@ pub struct Phase {
     pub ignored_failures: BTreeSet<String>,
     /// The instances for which the ignored failure has an unknown outcome.
     pub unknown_outcomes: BTreeSet<String>,
+    /// The error of each instance's first ignored failure.
+    pub ignored_causes: BTreeMap<String, String>,
+    /// The instances whose tasks a failed phase has not completed.
+    pub unfinished: BTreeSet<String>,
     /// The instances that the phase changed or was meant to change.
     pub instances: BTreeSet<String>,
     /// The changes of a deployment update. Set if the phase is one of the update's effects.
@@ -92,9 +103,16 @@ impl Phase {
             outcome: GraphOutcome::Succeeded,
             ignored_failures: BTreeSet::new(),
             unknown_outcomes: BTreeSet::new(),
+            ignored_causes: BTreeMap::new(),
+            unfinished: BTreeSet::new(),
             instances: BTreeSet::new(),
             difference: None,
         }
+    }
+
+    fn has_succeeded_on(&self, instance: &str) -> bool {
+        let has_failed = self.ignored_failures.contains(instance) || self.unfinished.contains(instance);
+        self.instances.contains(instance) && !has_failed
     }
 }
 
@@ -296,14 +314,9 @@ impl Program {
             Kind::Rollback if is_first => {
                 let mut incomplete = selected();
                 incomplete.retain(|id| INCOMPLETE_STATES.contains(&topology.state_of(id)));
-                build_lifecycle_graph(
-                    topology,
-                    &incomplete,
-                    InstanceAction::Remove,
-                    OnFailure::Ignore,
-                    ids,
-                    rollback,
-                )
+                let action = InstanceAction::Remove;
+                let graph = build_lifecycle_graph(topology, &incomplete, action, OnFailure::Ignore, ids, rollback)?;
+                Ok(graph.rolling_back_children())
             }
             Kind::Rollback => uninstall_all(topology, &selected(), true, ids),
             Kind::Scale => {
@@ -323,9 +336,15 @@ impl Program {
                     }
                 }
             }
-            Kind::Heal => heal::graph(parameters, completed, topology, ids),
+            Kind::Heal => {
+                let graph = heal::graph(parameters, completed, topology, ids)?;
+                Ok(graph.passing_consent(consent::of_child_heals(parameters, topology)))
+            }
             Kind::Update => match self.next(completed) {
-                NextAction::Graph(name) => update::graph(&name, parameters, completed, topology, ids),
+                NextAction::Graph(name) => {
+                    let graph = update::graph(&name, parameters, completed, topology, ids)?;
+                    Ok(graph.passing_consent(|id| consent::of_child_update(parameters, topology, id)))
+                }
                 _ => Ok(Graph::default()),
             },
             Kind::ValidateAgents => agents::graph(false, parameters, topology, ids),
@@ -367,6 +386,7 @@ impl Program {
             if let Some(Ok(current)) =
                 current.map(|current| execute::with_inputs(current, &self.call.parameters[supplied], true))
             {
+                let current = current.with_child_request_of(call);
                 (call.inputs, call.has_functions) = (current.inputs, current.has_functions);
             }
         }
@@ -398,6 +418,19 @@ impl Program {
 
     pub fn is_heal(&self) -> bool {
         self.kind == Kind::Heal
+    }
+
+    pub fn is_update(&self) -> bool {
+        self.kind == Kind::Update
+    }
+
+    /// Returns the instances that a phase of the heal workflow has repaired in place.
+    pub fn healed_instances(&self, phase: &Phase) -> Vec<String> {
+        if !self.is_heal() || !heal::runs_heal_operations(phase) {
+            return Vec::new();
+        }
+        let healed = phase.instances.iter().filter(|id| phase.has_succeeded_on(id));
+        healed.cloned().collect()
     }
 
     pub fn is_scaling(&self) -> bool {

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::consent::has_resource;
+use super::consent::{MissingConsent, has_resource, refusal_for_parent};
 use super::update_selection::{Drift, PhasePlanner, forbids_reinstall_on_failure, has_drift_check};
-use super::{Effect, NextAction, Phase, PlanError, check, install_all, is_set, reinstall, uninstall_all};
+use super::update_unapplied::{KeptCount, abridged};
+use super::{Effect, NextAction, Phase, PlanError, check, install_all, is_set, reinstall, uninstall_all, update_rollback};
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, OnFailure};
 use crate::lifecycle::{
@@ -75,6 +76,12 @@ pub struct UpdateDiff {
     /// Kept components and shared resources that now name another deployment.
     #[serde(default)]
     pub replaced: BTreeSet<String>,
+    /// The changed files and directories of the blueprint that each node names.
+    #[serde(default)]
+    pub changed_files: BTreeMap<String, BTreeSet<String>>,
+    /// The instance counts that differ from the new plan, by node or scaling group.
+    #[serde(default)]
+    pub kept_counts: BTreeMap<String, KeptCount>,
     /// Instances that were started before the update.
     pub started: BTreeSet<String>,
 }
@@ -125,9 +132,10 @@ fn failure(parameters: &Value, phase: &Phase) -> Option<String> {
     match &phase.outcome {
         GraphOutcome::Failed(reason) => Some(reason.clone()),
         GraphOutcome::Succeeded if phase.name == HEAL && !phase.unknown_outcomes.is_empty() => {
-            let unknown = Vec::from_iter(phase.unknown_outcomes.iter().map(String::as_str)).join(", ");
             Some(format!(
-                "the heal operation of these instances timed out or could not run, so their state is unknown: {unknown}"
+                "the heal operation of these instances timed out or could not run, so their state is unknown: {}{}",
+                abridged(&phase.unknown_outcomes),
+                quoted_cause(phase, phase.unknown_outcomes.first()?)
             ))
         }
         // Otherwise, the next phase finds out from the topology whether the failed instances are reinstalled.
@@ -141,25 +149,24 @@ fn failure(parameters: &Value, phase: &Phase) -> Option<String> {
 /// Describes the failed `update` operations of instances that are not reinstalled.
 fn update_operation_failure(parameters: &Value, phase: &Phase) -> Option<String> {
     let first = phase.ignored_failures.first()?;
-    let failed = failed_instances(phase);
+    let failed = abridged(&phase.ignored_failures);
+    let cause = quoted_cause(phase, first);
     if is_set(parameters, "skip_reinstall") {
         return Some(format!(
-            "these instances could not be updated, and skip_reinstall prevents reinstalling them: {failed}"
+            "these instances could not be updated, and skip_reinstall prevents reinstalling them: {failed}{cause}"
         ));
     }
     Some(format!(
-        "the update operation of these instances failed, and they were not reinstalled: {failed}. Fix the cause that \
-         the log shows, and repeat the update. To uninstall an instance and install it again, add \
-         `--reinstall-list {first}`"
+        "the update operation of these instances failed, and they were not reinstalled: {failed}. Fix the cause, and \
+         repeat the update. To uninstall an instance and install it again, add `--reinstall-list {first}`{cause}"
     ))
 }
 
-fn failed_instances(phase: &Phase) -> String {
-    let failed: Vec<&str> = phase.ignored_failures.iter().map(String::as_str).collect();
-    failed.join(", ")
+/// Returns the error of an instance's operation as further lines of a message.
+fn quoted_cause(phase: &Phase, instance: &str) -> String {
+    let cause = phase.ignored_causes.get(instance);
+    cause.map(|cause| format!("\n{cause}")).unwrap_or_default()
 }
-
-const NOT_APPLIED: &str = "The changes are stored but not applied; a later install or update applies them";
 
 /// Rejects an update that can apply a change only through a reinstall to which the user has not consented.
 pub(super) fn require_consent(planner: &PhasePlanner<'_>, topology: &Topology) -> Result<(), PlanError> {
@@ -175,7 +182,8 @@ pub(super) fn require_consent(planner: &PhasePlanner<'_>, topology: &Topology) -
             .iter()
             .map(|name| format!("-r {name}")),
     );
-    Err(PlanError::Rejected(format!(
+    let message_for_parent = refusal_for_parent(topology, &deleted);
+    let message = format!(
         "only a reinstall can apply the changes of these instances: {}. It would delete: {}. Nothing was changed. Give \
          their nodes an `update` operation that applies the changes in place. To reinstall them instead, repeat your \
          command with these options: `cfy deployments update {} {}`. With `--skip-reinstall`, the changes are only \
@@ -184,7 +192,11 @@ pub(super) fn require_consent(planner: &PhasePlanner<'_>, topology: &Topology) -
         Vec::from_iter(deleted).join(", "),
         topology.deployment,
         options.join(" ")
-    )))
+    );
+    Err(PlanError::MissingConsent(MissingConsent {
+        message,
+        message_for_parent,
+    }))
 }
 
 /// Returns the values of `reinstall_list` that select these instances. A node stands for all of its several instances.
@@ -226,23 +238,8 @@ pub(super) fn next(parameters: &Value, completed: &[Phase]) -> NextAction {
     if let Some(next) = rollback_actions().into_iter().nth(rollback_phases.len()) {
         return next;
     }
-    let failed = rollback_phases.iter().filter_map(|phase| match &phase.outcome {
-        GraphOutcome::Failed(reason) => Some(format!("\n{} failed too: {reason}", phase.name)),
-        GraphOutcome::Succeeded if phase.name == ROLLBACK_UPDATE && !phase.ignored_failures.is_empty() => {
-            Some(format!(
-                "\nThese instances failed to apply the previous values, and may be partly updated: {}",
-                failed_instances(phase)
-            ))
-        }
-        GraphOutcome::Succeeded if phase.name == ROLLBACK_UNINSTALL && !phase.ignored_failures.is_empty() => {
-            Some(format!(
-                "\nThe uninstall of these instances had failures, and one whose `delete` failed is not created again: {}",
-                failed_instances(phase)
-            ))
-        }
-        GraphOutcome::Succeeded => None,
-    });
-    let failed: String = failed.collect();
+    let failures = rollback_phases.iter().filter_map(update_rollback::describe_failure);
+    let failed: String = failures.map(|failure| format!("\n{failure}")).collect();
     NextAction::End(GraphOutcome::Failed(format!(
         "{reason}\nThe update was rolled back: the deployment has its previous blueprint and inputs.{failed}"
     )))
@@ -288,12 +285,11 @@ pub(super) fn graph(
         HEAL => build_lifecycle_graph(&visible, &selected, InstanceAction::Keep, OnFailure::Ignore, ids, heal),
         UPDATE | UPDATE_DEPENDENTS | ROLLBACK_UPDATE | ROLLBACK_DEPENDENTS => {
             let is_rollback = |id: &str| name == ROLLBACK_UPDATE && !visible.is_composition(id);
-            let has_changed = |id: &str| is_rollback(id) || planner.drift(&visible, id) == Drift::Own;
-            let deferred = match name {
-                UPDATE => planner.with_deferred_changes(topology),
-                _ => BTreeSet::new(),
+            let has_changed = |id: &str| {
+                let has_drift = planner.drift(&visible, id) == Drift::Own;
+                is_rollback(id) || has_drift || planner.in_place_reason(&visible, id).is_some()
             };
-            let graph = update_in_place(&visible, &selected, &deferred, has_changed, ids)?;
+            let graph = update_in_place(&visible, &selected, has_changed, ids)?;
             match name {
                 UPDATE | UPDATE_DEPENDENTS => Ok(graph),
                 _ => Ok(graph.reverting_components()),
@@ -338,7 +334,6 @@ fn require_failed_are_reinstalled(
 fn update_in_place(
     topology: &Topology,
     selected: &[&str],
-    deferred: &BTreeSet<&str>,
     has_changed: impl Fn(&str) -> bool,
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
@@ -346,10 +341,9 @@ fn update_in_place(
     // A component's inputs can come from a sibling that it depends on only through instances that are not updated.
     let awaited = topology.dependencies(selected.iter().copied().filter(|id| topology.is_composition(id)));
     let mut included = Vec::from_iter(topology.instance_ids());
-    included.retain(|id| updated.contains(id) || awaited.contains(id) || deferred.contains(id));
+    included.retain(|id| updated.contains(id) || awaited.contains(id));
     let build = |steps: StepBuilder<'_>| match updated.contains(steps.instance()) {
         true => update(steps, &has_changed),
-        false if deferred.contains(steps.instance()) => SubgraphPlan::notice(steps, NOT_APPLIED),
         false => SubgraphPlan::empty(steps.instance()),
     };
     let graph = build_lifecycle_graph(topology, &included, InstanceAction::Keep, OnFailure::Retry, ids, build)?;

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use conclave_workflow::{Effect, GraphOutcome, NextAction, Phase, Program, UpdateDiff, WorkflowCall};
+use conclave_workflow::{
+    ChildWorkflow, Effect, Effects, Graph, GraphOutcome, NextAction, Phase, Program, TaskKind, Topology, UpdateDiff,
+    WorkflowCall,
+};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -80,6 +83,99 @@ fn a_failed_drift_check_reinstalls_nothing() {
     let (outcome, attempts) = run_update(&[], &[], &|attempt| attempt.ends_with("check_drift"));
     assert_eq!(outcome, GraphOutcome::Succeeded);
     assert!(only(&attempts, &["delete"]).is_empty(), "{attempts:?}");
+}
+
+fn builtin(function: &str, parameters: Value) -> Program {
+    let call = WorkflowCall {
+        name: function.into(),
+        plugin: "default_workflows".into(),
+        function: format!("cloudify.plugins.workflows.{function}"),
+        parameters,
+    };
+    Program::find(call).unwrap()
+}
+
+/// Returns a host with two components, whose `stop` uninstalls the child as in Cloudify's types.
+fn host_with_components(state: &str) -> Topology {
+    let operations = [OPERATIONS, &["stop"]].concat();
+    let declared = [("host", &[][..]), ("a", &operations), ("b", &operations)];
+    let (mut nodes, mut instances) = rows(&declared, &[("a", "host"), ("b", "host")]);
+    for name in ["a", "b"] {
+        let operations = &mut row_of(&mut nodes, name)["operations"];
+        operations["cloudify.interfaces.lifecycle.configure"]["operation"] = json!("cloudify_types.component.create");
+        let stop = &mut operations["cloudify.interfaces.lifecycle.stop"];
+        stop["operation"] = json!("cloudify_types.component.execute_start");
+        stop["inputs"] = json!({"workflow_id": "uninstall"});
+        row_of(&mut instances, &format!("{name}_1"))["state"] = json!(state);
+    }
+    decode_topology(&nodes, &instances)
+}
+
+fn workflow_of_stop(graph: &Graph) -> Option<&str> {
+    graph.tasks.iter().find_map(|task| match &task.kind {
+        TaskKind::Operation(call) if call.operation.ends_with(".stop") => call.inputs["workflow_id"].as_str(),
+        _ => None,
+    })
+}
+
+#[test]
+fn only_an_uninstall_uninstalls_the_child_also_after_a_resume() {
+    let stop = json!({"operation": "cloudify.interfaces.lifecycle.stop"});
+    let overridden = json!({"operation_parms": {"workflow_id": "uninstall"}});
+    for (workflow, parameters, state, expected, is_removal) in [
+        ("stop", json!({}), "started", "stop", false),
+        ("restart", json!({}), "started", "stop", false),
+        ("execute_operation", stop, "started", "stop", false),
+        ("stop", overridden, "started", "uninstall", true),
+        ("rollback", json!({}), "starting", "rollback", true),
+        ("uninstall", json!({}), "started", "uninstall", true),
+    ] {
+        let topology = host_with_components(state);
+        let program = builtin(workflow, parameters);
+        let mut graph = program.graph(&[], &topology, &mut Ids(0)).unwrap();
+        assert_eq!(workflow_of_stop(&graph), Some(expected), "{workflow}");
+        program.refresh_inputs(&mut graph, &topology);
+        assert_eq!(workflow_of_stop(&graph), Some(expected), "resumed {workflow}");
+        assert_eq!(graph.removes_instances(), is_removal, "{workflow}");
+    }
+}
+
+/// Returns the workflow that a program may run in the child of the component `a`.
+fn workflow_in_child(program: &Program, label: &str) -> ChildWorkflow {
+    let mut topology = host_with_components("started");
+    topology.disposable.insert(label.into());
+    let forecast = program.forecast(&topology, &Effects::default()).unwrap();
+    forecast.child_workflows["a_1"]
+}
+
+#[test]
+fn a_heal_passes_on_only_the_consent_for_the_component() {
+    for (parameters, label, allow_reinstall) in [
+        (json!({}), "b", None),
+        (json!({}), "a", Some(true)),
+        (json!({"allow_reinstall": true}), "b", Some(true)),
+        (json!({"allow_reinstall": false}), "all", Some(false)),
+        (json!({"node_instance_id": "a_1"}), "b", Some(true)),
+    ] {
+        let heal = builtin("auto_heal_reinstall_node_subgraph", parameters.clone());
+        let expected = ChildWorkflow::Heal { allow_reinstall };
+        assert_eq!(workflow_in_child(&heal, label), expected, "{parameters} {label}");
+    }
+}
+
+#[test]
+fn an_update_passes_on_no_consent_from_options_that_select_instances() {
+    for (parameters, label, allow_reinstall) in [
+        (json!({"allow_reinstall": true}), "b", true),
+        (json!({}), "a", true),
+        (json!({}), "all", true),
+        (json!({}), "host", false),
+        (json!({"force_reinstall": true, "reinstall_list": ["b_1"]}), "b", false),
+    ] {
+        let update = Program::update(parameters.clone());
+        let expected = ChildWorkflow::Update { allow_reinstall };
+        assert_eq!(workflow_in_child(&update, label), expected, "{parameters} {label}");
+    }
 }
 
 proptest! {

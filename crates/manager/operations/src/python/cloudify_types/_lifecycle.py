@@ -38,6 +38,8 @@ class Child(NamedTuple):
     is_busy: bool
     # Whether its blueprint, inputs or secrets differ from those that the component declares.
     is_outdated: bool
+    # Whether any of its instances is installed, completely or in part.
+    has_resources: bool
 
 
 class Outcome(NamedTuple):
@@ -57,10 +59,13 @@ def decide(goal: Goal, child: Optional[Child], outcome: Optional[Outcome]) -> St
         return Step.FAIL
     if goal is Goal.CREATED:
         return Step.WAIT if child.is_busy else Step.DONE
+    is_uninstalled = outcome and (outcome.is_latest or not child.is_installed)
     if goal is Goal.DELETED:
-        return Step.WAIT if child.is_busy else Step.DELETE
+        if child.is_busy:
+            return Step.WAIT
+        # A component that was only stopped or rolled back has not uninstalled its child.
+        return Step.UNINSTALL if child.has_resources and not is_uninstalled else Step.DELETE
     if goal is Goal.UNINSTALLED:
-        is_uninstalled = outcome and (outcome.is_latest or not child.is_installed)
         return Step.DONE if is_uninstalled else Step.UNINSTALL
     if goal is Goal.INSTALLED:
         return Step.DONE if outcome and _counts_as_installed(child, outcome) else Step.INSTALL

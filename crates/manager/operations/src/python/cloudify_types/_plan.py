@@ -35,8 +35,9 @@ def blueprint_versions() -> List[Json]:
     return list(_request("blueprint_versions", record=_record()))
 
 
-def blueprint(declared_id: str, digest: Optional[str]) -> BlueprintChoice:
-    return BlueprintChoice(**_request("blueprint", record=_record(), declared_id=declared_id, digest=digest))
+def blueprint(declared_id: str, digest: Optional[str]) -> Optional[BlueprintChoice]:
+    choice = _request("blueprint", record=_record(), declared_id=declared_id, digest=digest)
+    return BlueprintChoice(**choice) if choice else None
 
 
 def child(**facts: Any) -> ChildPlan:

@@ -37,50 +37,61 @@ def create(**inputs: Any) -> None:
 
 @composition_operation
 def execute_start(workflow_id: str = "install", workflow_state: str = "terminated", **inputs: Any) -> None:
-    _run_workflow(Component(inputs), workflow_id, workflow_state, is_reinstall=False)
-
-
-@composition_operation
-def execute_start_for_reinstall(
-    workflow_id: str = "install", workflow_state: str = "terminated", **inputs: Any
-) -> None:
-    _run_workflow(Component(inputs), workflow_id, workflow_state, is_reinstall=True)
-
-
-def _run_workflow(component: Component, workflow_id: str, workflow_state: str, is_reinstall: bool) -> None:
-    manager = component.manager
-    if workflow_id == "uninstall" and component.must_keep_child(is_reinstall):
+    component = Component(inputs)
+    workflow_id = _without_lifecycle_change(workflow_id)
+    if workflow_id == "start":
+        # There is nothing to start in a child that is missing or uninstalled.
+        workflow_id = component.followed_workflow() or ("start" if component.has_resources() else "install")
+    if workflow_id in ("uninstall", "rollback") and component.must_keep_child():
         ctx.logger.info("The adopted deployment %s stays installed", component.id)
         return
     if workflow_id == "uninstall" and not component.find():
         ctx.logger.warning("There is no child deployment to uninstall")
+        return
+    if workflow_id in ("stop", "rollback") and not (component.followed_workflow() or component.has_resources()):
+        ctx.logger.info("The child deployment is not installed, so its workflow %s is skipped", workflow_id)
         return
     if workflow_id in GOALS:
         component.reach(GOALS[workflow_id], workflow_state)
     else:
         _require_child(component)
         request = component.workflow_request(workflow_id)
-        execution = _executions.run_workflow(manager, request, component.timeout, component.copies_logs)
+        execution = _executions.run_workflow(component.manager, request, component.timeout, component.copies_logs)
         _executions.require_success(execution, workflow_state)
-    manager.copy_capabilities(component.id, ctx.instance)
+    component.manager.copy_capabilities(component.id, ctx.instance)
+
+
+def _without_lifecycle_change(workflow_id: str) -> str:
+    """Stops or starts the child if a custom workflow runs `stop` or `start` outside of an uninstall or install.
+
+    The planner has already chosen for a built-in workflow, and `execute_operation` may override that choice.
+    """
+    if ctx.workflow_id == "execute_operation":
+        return workflow_id
+    operation = ctx.operation.name.rpartition(".")[2]
+    if (operation, workflow_id) == ("stop", "uninstall") and _instance_state() != "stopping":
+        return "stop"
+    if (operation, workflow_id) == ("start", "install") and _instance_state() == "started":
+        return "start"
+    return workflow_id
+
+
+def _instance_state() -> str:
+    # The operation has received the state with its instance, but the context has no property for it.
+    ctx.instance._get_node_instance_if_needed()
+    return str(ctx.instance._node_instance.state)
 
 
 @composition_operation
 def delete(**inputs: Any) -> None:
-    _delete(Component(inputs), is_reinstall=False)
-
-
-@composition_operation
-def delete_for_reinstall(**inputs: Any) -> None:
-    _delete(Component(inputs), is_reinstall=True)
-
-
-def _delete(component: Component, is_reinstall: bool) -> None:
+    component = Component(inputs)
     manager = component.manager
-    keeps_child = component.must_keep_child(is_reinstall)
+    keeps_child = component.must_keep_child()
     if component.secrets:
         component.adopt_secrets(component.find())
     if not keeps_child:
+        # This operation gets the arguments of the child's install, which do not suit its uninstall.
+        component.start_arguments = {}
         component.reach(Goal.DELETED)
     if component.created_id:
         manager.remove_dependency("component", component.id)
@@ -90,10 +101,15 @@ def _delete(component: Component, is_reinstall: bool) -> None:
         _secrets.delete_undeclared(manager, component.input_secrets)
     else:
         _secrets.delete(manager)
-    if keeps_child or component.is_adopted:
+    if keeps_child:
         ctx.instance.runtime_properties.pop("capabilities", None)
     for name in ("deployment", DECLARED, ADOPTED_BY, LAST_UPDATE):
         ctx.instance.runtime_properties.pop(name, None)
+
+
+# The task graph of a reinstall has these names, with which version 0.6 keeps an adopted child.
+execute_start_for_reinstall = execute_start
+delete_for_reinstall = delete
 
 
 @composition_operation

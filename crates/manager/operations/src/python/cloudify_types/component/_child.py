@@ -1,6 +1,6 @@
 """Observes and changes the child of a component, with the steps of `_lifecycle` and the changes of `_plan`."""
 
-from typing import Any, List, Optional
+from typing import Any, List, Optional, Set
 
 from cloudify import ctx
 from cloudify.exceptions import NonRecoverableError
@@ -24,7 +24,9 @@ PROTECTION_LABEL = "csys-deletion-protection"
 SUFFIXES_MAX = 1000
 CHILD_FIELDS = "id blueprint_id inputs labels created_at updated_at installation_status latest_execution".split()
 # These parameters name nodes of the parent, so they do not apply to the child.
-SELECTORS = ("node_ids", "node_instance_ids", "type_names")
+SELECTORS = ("node_ids", "node_instance_ids", "node_instance_id", "type_names")
+# The input in which the planner passes the `allow_reinstall` for the child's heal or update.
+REINSTALL_CONSENT = "_allow_reinstall"
 START_ARGUMENTS = ("parameters", "allow_custom_parameters", "force", "queue", "dry_run", "wait_after_fail")
 UPDATE_OPTIONS = (
     "force",
@@ -47,10 +49,13 @@ class Component:
         self.config = setting("resource_config", inputs)
         self.blueprint = self.config.get("blueprint") or {}
         self.deployment = self.config.get("deployment") or {}
+        self.start_arguments: Json = self.config.get("executions_start_args") or {}
         self.input_secrets: Json = {} if self.manager.is_external() else _secrets.child_inputs()["secrets"]
         self.declared_inputs = self._inputs_for_child()
         self.child_inputs = self.declared_inputs
-        self.rollback_options: Optional[Json] = None
+        self.is_rollback = False
+        # The instances that a rollback may reinstall, at any depth. None leaves that to the child's manager.
+        self.revertible: Optional[Set[str]] = set()
         self.secrets = {**setting("secrets", inputs), **self.input_secrets}
         self.is_adopted = bool(self.deployment.get("external_resource"))
         self.copies_logs = self.deployment.get("logs", True)
@@ -124,14 +129,30 @@ class Component:
         remember(ADOPTED_BY, ctx.execution_id)
         remember("deployment", {"id": self.id})
 
-    def must_keep_child(self, is_reinstall: bool) -> bool:
-        """An adopted child cannot be created again, so neither a reinstall nor an undone adoption removes it."""
-        properties = ctx.instance.runtime_properties
-        if not self.is_adopted and ADOPTED_BY not in properties:
+    def must_keep_child(self) -> bool:
+        """A component never removes a deployment that it has only adopted."""
+        return self.is_adopted or ADOPTED_BY in ctx.instance.runtime_properties or self._child_predates_parent()
+
+    def _child_predates_parent(self) -> bool:
+        """Recognizes an adoption that Cloudify has not recorded, after an update has removed `external_resource`."""
+        child = self.find()
+        if not child or {"csys-obj-parent": ctx.deployment.id} in _labels(child) or self.manager.is_external():
             return False
-        # Cloudify and earlier releases left only the capabilities as a sign of the adoption.
-        has_adopted = ADOPTED_BY in properties or "capabilities" in properties
-        return is_reinstall or not has_adopted or properties.get(ADOPTED_BY) == ctx.execution_id
+        parent = self.manager.local.deployments.get(ctx.deployment.id, _include=["created_at"])
+        return bool(child["created_at"] < parent["created_at"])
+
+    def has_resources(self) -> bool:
+        """Returns whether any instance of the child is installed, completely or in part."""
+        if not self.find():
+            return False
+        instances = self.manager.client.node_instances.list(
+            deployment_id=self.id, _include=["state"], _get_all_results=True
+        )
+        return any(instance["state"] not in ("uninitialized", "deleted") for instance in instances)
+
+    def followed_workflow(self) -> Optional[str]:
+        """Returns the workflow that an earlier attempt of this operation has started in the child."""
+        return _executions.Progress(self.manager, self.timeout).note.get("workflow")
 
     def _last_update(self) -> Json:
         note: Json = ctx.instance.runtime_properties.get(LAST_UPDATE, {})
@@ -144,8 +165,8 @@ class Component:
             ctx.instance.runtime_properties[LAST_UPDATE] = note
 
     def begin_rollback(self) -> None:
-        """Aims at the inputs that the child had before, and reinstalls only if the update did."""
-        self.rollback_options = {}
+        """Aims at the inputs that the child had before, and may reinstall only what the update has reinstalled."""
+        self.is_rollback = True
         note = self._last_update()
         if not note:
             return
@@ -154,7 +175,23 @@ class Component:
         update = self._noted_update(note)
         if update:
             self.child_inputs = {**update["old_inputs"], **self.declared_inputs}
-            self.rollback_options = {} if note["reinstalls"] else {"skip_reinstall": True}
+        if update and update["state"] == "successful" and note["reinstalls"]:
+            self.revertible = set(note["reinstalled"]) if "reinstalled" in note else None
+
+    def _rollback_options(self, child: Json, blueprint_id: str, options: Json) -> Json:
+        """Permits the reinstalls that undo those of the update. Any other reinstall stays pending in the child."""
+        if self.revertible is None:
+            return {}
+        if not self.revertible:
+            return {"skip_reinstall": True}
+        preview = self._post_update(child, blueprint_id, {**options, "allow_reinstall": True, "preview": True})
+        certain = _reinstalled(preview)
+        possible = _instance_ids(preview.get("possibly_affected_instances") or [])
+        if self.revertible.issuperset(certain | possible):
+            # Only this option reaches the child's own components.
+            return {"allow_reinstall": True}
+        own = _instance_ids([group for group in preview["affected_instances"] if not group.get("deployment_id")])
+        return {"skip_reinstall": True, "reinstall_list": sorted(own & certain & self.revertible)}
 
     def _noted_update(self, note: Json) -> Optional[Json]:
         """Returns the child's first update of this execution, also if the operation was killed before it got the ID."""
@@ -171,13 +208,14 @@ class Component:
     def _start_update(self, child: Json, progress: _executions.Progress) -> None:
         """Stores what a rollback needs before the update exists, because the operation can be killed at any time."""
         note = self._last_update()
-        is_first = self.rollback_options is None and not self._noted_update(note)
+        is_first = not self.is_rollback and not self._noted_update(note)
         if is_first:
             preview = self._request_update(child, is_preview=True)
+            note = dict(note, since=preview["created_at"], reinstalls=True)
             # The preview of Cloudify's own manager lists no instances.
-            actions = [group["action"] for group in preview.get("affected_instances") or []]
-            reinstalls = "reinstall" in actions or "affected_instances" not in preview
-            note = dict(note, since=preview["created_at"], reinstalls=reinstalls)
+            if "affected_instances" in preview:
+                reinstalled = sorted(_reinstalled(preview))
+                note.update(reinstalls=bool(reinstalled), reinstalled=reinstalled)
             remember(LAST_UPDATE, note)
         update = self._request_update(child, is_preview=False)
         progress.follow_update(update)
@@ -208,6 +246,7 @@ class Component:
                     is_installed=found["installation_status"] == "active" or self._skips_install(goal),
                     is_busy=bool(active),
                     is_outdated=may_update and self._prepare_update(found),
+                    has_resources=goal is Goal.DELETED and self.has_resources(),
                 )
                 step = decide(goal, child or None, outcome)
                 if step is Step.DONE:
@@ -244,18 +283,28 @@ class Component:
         """Returns the body of the request that runs a workflow on the child."""
         request = {"deployment_id": self.id, "workflow_id": workflow}
         if workflow == "heal":
-            may_reinstall = self.parent_parameters().get("allow_reinstall") is not False
-            limits = {"parameters": {"allow_reinstall": False}, "allow_custom_parameters": True}
-            return request if may_reinstall else {**request, **limits}
-        arguments = dict(self.config.get("executions_start_args") or {})
+            if REINSTALL_CONSENT not in self.inputs:
+                return request
+            parameters = {"allow_reinstall": self.inputs[REINSTALL_CONSENT]}
+            return {**request, "parameters": parameters, "allow_custom_parameters": True}
+        arguments = dict(self.start_arguments)
         unsupported = sorted(set(arguments).difference(START_ARGUMENTS))
         if unsupported:
             raise NonRecoverableError(f"executions_start_args: {', '.join(unsupported)} is not supported")
-        if ctx.workflow_id == workflow:
-            inherited = {name: value for name, value in self.parent_parameters().items() if name not in SELECTORS}
-            parameters = {**(arguments.get("parameters") or {}), **inherited}
+        if workflow in ("start", "stop", "rollback"):
+            # The declared parameters may be those of another workflow.
+            arguments["allow_custom_parameters"] = True
+        if ctx.workflow_id == workflow or (ctx.workflow_id == "restart" and workflow in ("stop", "start")):
+            parameters = {**(arguments.get("parameters") or {}), **self._inherited_parameters(workflow)}
             arguments.update(parameters=parameters, allow_custom_parameters=True)
         return {**arguments, **request}
+
+    def _inherited_parameters(self, workflow: str) -> Json:
+        inherited = {name: value for name, value in self.parent_parameters().items() if name not in SELECTORS}
+        if ctx.workflow_id == "restart" and workflow != "restart":
+            by_workflow = {"stop": inherited.pop("stop_parms", {}), "start": inherited.pop("start_parms", {})}
+            inherited["operation_parms"] = by_workflow[workflow]
+        return inherited
 
     def provide_resources(self) -> None:
         _secrets.store(self.manager, self.secrets)
@@ -346,7 +395,8 @@ class Component:
             return plan.action is _plan.ChildAction.UPDATE
         if _secrets.outdated(self.manager, self.input_secrets):
             return True
-        preview = self._post_update(child, child["blueprint_id"], {"preview": True})
+        # This preview only compares the inputs, so a reinstall without consent must not fail it.
+        preview = self._post_update(child, child["blueprint_id"], {"preview": True, "skip_reinstall": True})
         return bool(preview["new_inputs"] != preview["old_inputs"])
 
     def _prepare_update(self, child: Json) -> bool:
@@ -370,11 +420,14 @@ class Component:
         self.record_declared(ctx.instance.runtime_properties.get(DECLARED, {}))
         ctx.instance.update()
         options = {name: value for name, value in self.parent_parameters().items() if name in UPDATE_OPTIONS}
-        if self.manager.config and not options.get("reinstall_on_failure"):
+        if self.is_rollback or not options.get("reinstall_on_failure"):
             # Another manager may not know this option, and has its own default.
             options.pop("reinstall_on_failure", None)
-        options.update(self.rollback_options or {}, preview=is_preview)
-        return self._post_update(child, blueprint_id, options)
+        if self.is_rollback:
+            options.update(self._rollback_options(child, blueprint_id, options))
+        elif self.inputs.get(REINSTALL_CONSENT):
+            options["allow_reinstall"] = True
+        return self._post_update(child, blueprint_id, dict(options, preview=is_preview))
 
     def _post_update(self, child: Json, blueprint_id: str, options: Json) -> Json:
         plan = self._plan_update(child, has_new_blueprint=blueprint_id != child["blueprint_id"])
@@ -382,7 +435,18 @@ class Component:
         body = dict(options, blueprint_id=blueprint_id, inputs={**self.child_inputs, **kept})
         if plan.reset_inputs:
             body["reset_inputs"] = plan.reset_inputs
-        update: Json = self.manager.client._client.post(f"/deployment-updates/{self.id}/update/initiate", data=body)
+        path = f"/deployment-updates/{self.id}/update/initiate"
+        try:
+            update: Json = self.manager.client._client.post(path, data=body)
+        except CloudifyClientError as error:
+            refusal = _message_for_parent(error)
+            if refusal:
+                raise NonRecoverableError(refusal) from error
+            if not (error.status_code == 400 and "allow_reinstall" in body and "allow_reinstall" in str(error)):
+                raise
+            # A manager that does not know this option reinstalls without it.
+            del body["allow_reinstall"]
+            update = self.manager.client._client.post(path, data=body)
         return update
 
     def record_declared(self, earlier: Json) -> None:
@@ -407,6 +471,24 @@ class Component:
 
     def has_other_labels(self, child: Json) -> bool:
         return self.wanted_labels(child) != _labels(child)
+
+
+def _message_for_parent(error: CloudifyClientError) -> Optional[str]:
+    """Returns the manager's explanation for the parent's user, if the child's update lacks consent."""
+    try:
+        message: Optional[str] = error.response.json().get("message_for_parent")
+    except (AttributeError, ValueError):
+        return None
+    return message
+
+
+def _instance_ids(groups: List[Json]) -> Set[str]:
+    return {instance for group in groups for instance in group["instance_ids"]}
+
+
+def _reinstalled(preview: Json) -> Set[str]:
+    """Returns the instances that an update certainly reinstalls, at any depth."""
+    return _instance_ids([group for group in preview["affected_instances"] or [] if group["action"] == "reinstall"])
 
 
 def _entry(mapping: Any, key: str) -> Any:
