@@ -347,7 +347,8 @@ async fn previews_and_pending_changes_reach_into_components() {
     api.upload("second", &parent("new"), &[]).await;
     api.deploy("app", &parent("old"), &[]).await;
     api.run("app", "install", json!({})).await;
-    let planned = preview(&api, "heal", json!({})).await.unwrap();
+    let consent = json!({"allow_reinstall": true});
+    let planned = preview(&api, "heal", consent.clone()).await.unwrap();
     assert_eq!(
         entries(&planned, "possibly_affected_instances"),
         set(&["reinstall db", "reinstall rule"])
@@ -357,7 +358,7 @@ async fn previews_and_pending_changes_reach_into_components() {
     let applied = async || api.instances("child", "rule").await[0]["runtime_properties"]["applied"].clone();
     assert_eq!(applied().await, "old");
     assert_eq!(
-        entries(&update(&api, json!({})).await, "affected_instances"),
+        entries(&update(&api, consent).await, "affected_instances"),
         set(&["reinstall rule"])
     );
     assert_eq!(applied().await, "new");
