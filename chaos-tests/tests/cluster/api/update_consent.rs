@@ -87,7 +87,7 @@ async fn changed_inputs_are_applied_although_no_drift_is_reported() {
     only_stored["skip_reinstall"] = json!(true);
     let execution = update(&api, "fixed", only_stored).await;
     assert_eq!(execution["status"], "terminated", "{execution}");
-    assert_eq!(api.log(&execution).await.matches("stored but not applied").count(), 3);
+    assert_eq!(api.log(&execution).await.matches("stored but not applied").count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -302,20 +302,27 @@ impl Run {
                     }
                     // The phase may have ended before its first step.
                     self.commit_deferred().await?;
-                    completed.push(phase?);
+                    if matches!(phase, Err(StopReason::Cancelled(_) | StopReason::Fatal(_))) {
+                        self.record_rollback(&program, &completed).await?;
+                    }
+                    let phase = phase?;
+                    self.record_repairs(&program, &phase).await?;
+                    completed.push(phase);
                 }
                 NextAction::Effect(effect) => {
                     completed.push(self.effect(&program, effect).await?);
                     self.reload_deployment().await?;
                 }
                 NextAction::End(GraphOutcome::Succeeded) => {
-                    return self.finish(ExecutionStatus::Terminated, None).await;
-                }
-                NextAction::End(GraphOutcome::Failed(reason)) if self.claim.status.is_cancelling() => {
-                    return self.finish(ExecutionStatus::Cancelled, Some(reason)).await;
+                    return Box::pin(self.finish_program(&program, &completed)).await;
                 }
                 NextAction::End(GraphOutcome::Failed(reason)) => {
-                    return self.finish(ExecutionStatus::Failed, Some(reason)).await;
+                    self.record_rollback(&program, &completed).await?;
+                    let status = match self.claim.status.is_cancelling() {
+                        true => ExecutionStatus::Cancelled,
+                        false => ExecutionStatus::Failed,
+                    };
+                    return self.finish(status, Some(reason)).await;
                 }
             }
         }
@@ -385,6 +392,8 @@ impl Run {
             instances: instances.clone(),
             ignored_failures: engine.ignored_failures().clone(),
             unknown_outcomes: engine.unknown_outcomes().clone(),
+            ignored_causes: engine.ignored_causes().clone(),
+            unfinished: engine.unfinished_instances(),
             difference: None,
         };
         if let Some(reason) = failure {
@@ -583,13 +592,24 @@ impl Run {
     }
 
     pub(crate) async fn finish(&self, status: ExecutionStatus, error: Option<String>) -> Result<(), StopReason> {
+        self.finish_with_notice(status, error, None).await
+    }
+
+    /// Ends the execution. A notice becomes the event before its last one.
+    pub(crate) async fn finish_with_notice(
+        &self,
+        status: ExecutionStatus,
+        error: Option<String>,
+        notice: Option<String>,
+    ) -> Result<(), StopReason> {
         // The logs are flushed first, so a client that sees the final status can read all events.
         let flush = self.executor.inner.options.logs.flush();
         if self.stop.run_until(flush).await.is_none() {
             return Err(StopReason::Stopping);
         }
+        let mut events = Vec::from_iter(notice.map(|text| self.workflow_event("workflow_stage", text)));
         let ExecutionEnd { status, error, event } = self.prepare_end(status, error).await?;
-        let events = [event];
+        events.push(event);
         let store = self.store();
         self.retry(|| store.execution_finish(&self.claim, status, error.as_ref(), &events))
             .await?;

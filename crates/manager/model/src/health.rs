@@ -88,8 +88,14 @@ pub struct InstanceCounts {
     pub interrupted: usize,
     /// Started instances whose last status check failed, and that are neither stopped nor interrupted.
     pub unavailable: usize,
-    /// Started instances whose last drift check found a difference.
+    /// Started instances whose last drift check found a difference or failed.
     pub drifted: usize,
+    /// Started instances whose last status check or drift check could not run or timed out.
+    #[serde(default)]
+    pub unknown: usize,
+    /// Instances that the rollback of a failed update has not restored.
+    #[serde(default)]
+    pub not_rolled_back: usize,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -140,7 +146,9 @@ pub fn summarize_error(error: &str) -> String {
     let (count, message) = several
         .and_then(|(count, rest)| Some((count.parse().ok()?, rest)))
         .unwrap_or((1_usize, message));
-    let Some((instance, operation, rest)) = split_task(message) else {
+    // An update quotes the failed task below its own message.
+    let quoted = || split_task(message.split_once("\nTask failed: ")?.1);
+    let Some((instance, operation, rest)) = split_task(message).or_else(quoted) else {
         return crate::without_escape_codes(message.lines().next().unwrap_or_default());
     };
     // The other failures follow, each starting with its own task.
@@ -215,6 +223,10 @@ mod tests {
             (
                 "Task failed: p.f (a_1:i.create): KeyError `'x'`\nTraceback of p.f".into(),
                 "create failed on a_1: 'x'",
+            ),
+            (
+                format!("the update failed: db_1\nTask failed: {script}\nThe update was rolled back: x"),
+                "start failed on db_1: FATAL: wrong password (exit code 2)",
             ),
             ("no such node (see a: b): c\nmore".into(), "no such node (see a: b): c"),
         ] {

@@ -1,5 +1,6 @@
 //! The read-only copies of blueprints that plugins read from disk.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use conclave_cluster_state::files::{FilePath, Manifest};
@@ -24,6 +25,24 @@ struct BlueprintCopy {
 }
 
 impl Workdirs {
+    /// Returns the content hash of each file of a blueprint, by its path in that blueprint. No file is read.
+    ///
+    /// # Errors
+    /// Fails if this node cannot confirm that its manifest is current.
+    pub async fn blueprint_digests(&self, tenant: &str, id: &str) -> Result<BTreeMap<String, String>, FileSyncError> {
+        let root = parse_path(format!("blueprints/{tenant}/{id}"))?;
+        self.shared.files.catch_up().await?;
+        let manifest = self.shared.files.manifest();
+        let mut digests = BTreeMap::new();
+        for (path, live) in manifest.tree(&root) {
+            let relative = path.as_bytes().get(root.as_bytes().len() + 1..);
+            if let Some((relative, file)) = relative.zip(live.entry.file()) {
+                digests.insert(String::from_utf8_lossy(relative).into_owned(), file.content.to_string());
+            }
+        }
+        Ok(digests)
+    }
+
     /// Brings the copy of an operation's blueprint up to date. The copy is not removed while the result is held.
     pub(crate) async fn pull_blueprint(
         &self,

@@ -141,16 +141,18 @@ pub(crate) fn failure_text(call: &OperationTask, failure: &Failure) -> String {
     failure_text
 }
 
+/// Returns the message of a failure's text.
+pub(crate) fn without_traceback(failure: &str) -> &str {
+    failure.split(TRACEBACK).next().unwrap_or_default()
+}
+
 /// Formats an execution's error. A single failure is returned in full. For several failures, it lists every message but
 /// only the first one's traceback.
 pub(crate) fn all_failures(failures: &[String]) -> String {
     if let [one] = failures {
         return one.clone();
     }
-    let message = |failure: &String| {
-        let message = failure.split(TRACEBACK).next().unwrap_or_default();
-        message.trim_start_matches(FAILED).to_owned()
-    };
+    let message = |failure: &String| without_traceback(failure).trim_start_matches(FAILED).to_owned();
     let lines: Vec<String> = failures.iter().map(message).collect();
     let first = failures.first().and_then(|failure| failure.split_once(TRACEBACK));
     let location = first.map_or_else(String::new, |(_, location)| format!("{TRACEBACK}{location}"));

@@ -77,7 +77,7 @@ const EXPECTED_OUTCOMES: [(&str, &str, Option<u32>, &[&str]); 16] = [
         "creating",
         Some(1),
         &[
-            "failed -> NonRecoverableError: Unhandled exception occurred in operation dispatch (rc=1): \
+            "failed -> NonRecoverableError: the operation returned a value that is not JSON: \
              see operations.log in the deployment's working directory",
         ],
     ),

@@ -272,9 +272,12 @@ fn render_instances(health: &DeploymentHealth) -> Markup {
         interrupted,
         unavailable,
         drifted,
+        not_rolled_back,
+        ..
     } = health.deployment.instances;
     let running = started - stopped - interrupted;
     let unavailable = unavailable.max(health.deployment.nonresponsive_hosts.len());
+    let unavailable = unavailable.max(not_rolled_back).min(running);
     let parts = [
         ("bad", unavailable + interrupted),
         (

@@ -1,6 +1,6 @@
 //! A deployment's topology tab, with a side panel for the selected node or instance.
 
-use conclave_model::stored::{self, Relationship, ServiceCondition, SystemProperties};
+use conclave_model::stored::{self, CheckResult, Relationship, ServiceCondition, SystemProperties};
 use conclave_model::{Deployment, DeploymentHealth, HealthStatus, Node, NodeInstance, error_cause};
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -65,7 +65,7 @@ impl InstanceState {
             _ if retry.is_some_and(|retry| retry.node_instance_id.as_ref() == Some(&self.id)) => StatusIcon::Retrying,
             StatusIcon::Active if checks.service_state == Some(ServiceCondition::Stopped) => StatusIcon::Stopped,
             StatusIcon::Active if checks.service_state == Some(ServiceCondition::Failed) => StatusIcon::Failed,
-            StatusIcon::Active if checks.status.ok == Some(false) => StatusIcon::Failed,
+            StatusIcon::Active if checks.status.has_failed() || checks.has_failed_rollback() => StatusIcon::Failed,
             StatusIcon::Active if health.deployment.nonresponsive_hosts.contains(&self.id) => StatusIcon::Failed,
             StatusIcon::Active if self.has_configuration_drift || checks.has_pending_changes() => StatusIcon::Warning,
             icon => icon,
@@ -132,8 +132,9 @@ pub(super) async fn view(
         .await?
         .items;
     // For a node with many instances, the diagram needs only the counts by state, unless checks have found problems.
-    let can_summarize = nodes.len() <= MAX_DRAWN_NODES
-        && health.deployment.instances.unavailable + health.deployment.instances.drifted == 0;
+    let found = health.deployment.instances;
+    let can_summarize =
+        nodes.len() <= MAX_DRAWN_NODES && found.unavailable + found.drifted + found.not_rolled_back == 0;
     let (many, few): (Vec<_>, Vec<_>) = counts
         .iter()
         .partition(|counts| can_summarize && counts.node_instances > MAX_LISTED_INSTANCES && counts.node_id != node);
@@ -282,6 +283,10 @@ async fn render_node_panel(visitor: &Visitor, id: &str, cells: &[Cell<'_>]) -> R
     } })
 }
 
+fn check_error(check: &CheckResult) -> String {
+    error_cause(check.result.as_str().unwrap_or_default())
+}
+
 async fn render_instance_panel(visitor: &Visitor, id: &str, health: &DeploymentHealth) -> Result<Markup, ApiError> {
     let path = resource_path("node-instances", id);
     let log_filters = [("node_instance_id", id)];
@@ -308,17 +313,29 @@ async fn render_instance_panel(visitor: &Visitor, id: &str, health: &DeploymentH
     let checks: SystemProperties = stored::read(&state.system_properties);
     let relationships: Vec<Relationship<'_>> = stored::read(&instance.relationships);
     let details = html! { @match icon {
+        StatusIcon::Failed if is_started && checks.has_failed_rollback() => {
+            "The rollback of an update failed, so it may be partly updated."
+        },
         StatusIcon::Failed if is_started => { @match &checks.status.result {
             serde_json::Value::Null => "Its status check failed.",
             serde_json::Value::String(error) => { "Its status check failed: " (error_cause(error)) },
             other => { "Its status check failed: " code { (other) } },
         } },
         _ if checks.has_pending_changes() => "An update has skipped a change of it. The next update applies it.",
+        StatusIcon::Warning if checks.configuration_drift.has_failed() => {
+            "Its drift check failed: " (check_error(&checks.configuration_drift))
+        },
         StatusIcon::Warning => {
             "Its configuration differs from the blueprint. "
-            @if !checks.configuration_drift.result.is_null() {
+            @if !checks.configuration_drift.result.is_null() && !checks.configuration_drift.is_unknown() {
                 code { (checks.configuration_drift.result) }
             }
+        },
+        _ if checks.status.is_unknown() => {
+            "The result of its status check is unknown: " (check_error(&checks.status))
+        },
+        _ if checks.configuration_drift.is_unknown() => {
+            "The result of its drift check is unknown: " (check_error(&checks.configuration_drift))
         },
         _ if health.reason.contains(id) => (capitalize(&health.reason)),
         _ => {},

@@ -1,7 +1,9 @@
 //! Deployment updates. They are planned when they are requested, and applied as effects of the update workflow.
 
+mod changed_files;
 mod changed_inputs;
 mod components;
+mod outcome;
 mod plan;
 mod plugins;
 mod preview;
@@ -9,14 +11,16 @@ mod preview;
 use std::collections::HashSet;
 
 use conclave_auth::{new_execution_token, secret_hash};
-use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, DeploymentId, StartUpdate};
+use conclave_model::{BlueprintId, DEFAULT_WAIT_AFTER_FAIL, DeploymentId, StartUpdate, TenantName};
 use conclave_store::WritableResource;
-use conclave_store::{DeploymentRows, NewExecution, NewUpdate, SideEffects, StoreError, TenantUser};
+use conclave_store::{DeploymentRows, NewExecution, NewUpdate, SideEffects, StoreError, StoredBlueprint, TenantUser};
 use conclave_types::ExecutionId;
 use conclave_workflow::{Effect, Phase, UpdateDiff};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+pub use changed_files::ChangedFiles;
+use changed_files::FileDigests;
 pub use components::PlannedComponent;
 pub use plan::UpdatePlan;
 pub use preview::{Preview, preview_creation};
@@ -56,6 +60,7 @@ async fn plan_in_background(
     declared: Value,
     settings: StartUpdate,
     secrets: HashSet<String>,
+    files: ChangedFiles,
     plugins_update_id: Option<Uuid>,
 ) -> Result<UpdatePlan, UpdateError> {
     let parameters = UpdateParameters {
@@ -63,7 +68,7 @@ async fn plan_in_background(
         update_id: String::new(),
         plugins_update_id,
     };
-    let work = move || plan::build_update_plan(&rows, &declared, &parameters, &secrets);
+    let work = move || plan::build_update_plan(&rows, &declared, &parameters, &secrets, &files);
     conclave_runtime::compute(work).await.map_err(internal_error)?
 }
 
@@ -86,14 +91,45 @@ impl Executor {
             None => store.blueprint_plan_get(&reader.tenant, blueprint).await?,
         };
         let secrets = store.secret_keys(reader).await?;
+        let files = self.changed_files(&rows, &reader.tenant, blueprint).await?;
         plan_in_background(
             rows,
             declared,
             request.parameters.clone(),
             secrets,
+            files,
             request.plugins_update,
         )
         .await
+    }
+
+    /// Compares the files of a deployment's blueprint with those of another stored blueprint.
+    ///
+    /// # Errors
+    /// Fails if a blueprint does not exist, or the database or the file store is unavailable.
+    pub async fn changed_files(
+        &self,
+        rows: &DeploymentRows,
+        tenant: &TenantName,
+        blueprint: &BlueprintId,
+    ) -> Result<ChangedFiles, StoreError> {
+        if *blueprint == rows.deployment.blueprint_id {
+            return Ok(ChangedFiles::default());
+        }
+        let store = self.store();
+        let deployment = store.deployment_info_get(tenant, &rows.deployment.id).await?;
+        let old = self.file_digests(&deployment.blueprint).await?;
+        let new = self
+            .file_digests(&store.blueprint_locate(tenant, blueprint).await?)
+            .await?;
+        Ok(ChangedFiles::between(&old, &new))
+    }
+
+    async fn file_digests(&self, blueprint: &StoredBlueprint) -> Result<FileDigests, StoreError> {
+        let workdirs = &self.inner.options.workdirs;
+        let files = workdirs.blueprint_digests(&blueprint.tenant, &blueprint.id).await;
+        let files = files.map_err(|error| StoreError::Unavailable(error.to_string()))?;
+        Ok(changed_files::with_relative_paths(files, &blueprint.main_file_name))
     }
 
     /// Plans an update to the blueprint plan `declared`, as if exactly these secrets existed.
@@ -105,8 +141,9 @@ impl Executor {
         declared: Value,
         parameters: StartUpdate,
         secrets: HashSet<String>,
+        files: ChangedFiles,
     ) -> Result<UpdatePlan, UpdateError> {
-        plan_in_background(rows, declared, parameters, secrets, None).await
+        plan_in_background(rows, declared, parameters, secrets, files, None).await
     }
 
     /// Stores a planned update and returns its ID. Unless it is a preview, some manager then runs it.

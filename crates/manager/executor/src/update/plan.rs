@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use conclave_blueprint::deployment::{
-    DeploymentRequest, ManagerLookup, charge_components, deployment_dependencies, deployment_plan,
+    DeploymentRequest, ManagerLookup, charge_components, deployment_dependencies, deployment_plan, kept_inputs,
 };
 use conclave_blueprint::modification::{
     Change, Changes, Modification, ModificationInput, ModificationKind, ModifiedInstance, modify,
@@ -15,19 +15,20 @@ use conclave_blueprint::update::{Deployed, EntityIdSegment, EntityType, Step, Up
 use conclave_blueprint::{Map, MemoryBudget, Plan, Value as PlanValue};
 use conclave_model::StartUpdate;
 use conclave_store::{DeploymentRows, FoldedNode, NewInstance, NewNode, PlannedChanges, UpdateEnd, UpdateStart};
-use conclave_workflow::{DeploymentVersion, Effects, InstalledValues, Link, Program, Topology, UpdateDiff};
+use conclave_workflow::{DeploymentVersion, Effects, InstalledValues, KeptCount, Link, Program, Topology, UpdateDiff};
 use serde_json::{Value, json};
 
 use super::UpdateParameters;
+use super::changed_files::ChangedFiles;
 use super::changed_inputs::InputChange;
 use super::components::replaced_instances;
-use super::preview::{Preview, describe_pending, pending_steps, preview_update};
+use super::preview::{Preview, describe_pending, file_steps, pending_steps, preview_update};
 use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, internal_error};
 use crate::modification::{added_instance_rows, plan_instances, plan_map};
 use crate::references::InputReference;
 use crate::rows::{RandomSuffix, new_dependencies, new_node};
-use crate::topology::{interim_instances, planned_node, stored_node, stored_topology};
+use crate::topology::{interim_instances, planned_node, stored_node, stored_topology, topology_of};
 
 /// The changes that an update would make.
 #[derive(Debug)]
@@ -54,6 +55,7 @@ pub(super) fn build_update_plan(
     declared: &Value,
     workflow_parameters: &UpdateParameters,
     secrets: &HashSet<String>,
+    files: &ChangedFiles,
 ) -> Result<UpdatePlan, UpdateError> {
     let parameters = &workflow_parameters.settings;
     let deployment = &rows.deployment;
@@ -129,6 +131,9 @@ pub(super) fn build_update_plan(
     };
     difference.with_changed_inputs = input_change.affected_instances(&declared, &plan, &instances, &difference);
     difference.replaced = replaced_instances(&plan, rows, &difference);
+    difference.changed_files = files.by_node(&plan);
+    let new_groups = with_current_counts(&plan.scaling_groups, &scaling_groups);
+    difference.kept_counts = kept_counts(&plan, &new_groups);
     let added = added_instance_rows(rows, &modification);
     let relationships = changes.interim_relationships()?;
     let topology = interim_topology(rows, &nodes, &added, &relationships).map_err(internal_error)?;
@@ -151,6 +156,7 @@ pub(super) fn build_update_plan(
         ..Effects::default()
     };
     let forecast = program.forecast(&topology, &effects)?;
+    steps.extend(file_steps(&effects.difference, &forecast));
     let pending = describe_pending(&pending, |id| topology.node_of(id));
     let runtime_only_evaluation = parameters
         .runtime_only_evaluation
@@ -169,7 +175,7 @@ pub(super) fn build_update_plan(
                 "workflows": plan_json["workflows"],
                 "groups": plan_json["groups"],
                 "resource_tags": plan_json["resource_tags"],
-                "scaling_groups": with_current_counts(&plan.scaling_groups, &scaling_groups).to_json(),
+                "scaling_groups": new_groups.to_json(),
                 "runtime_only_evaluation": runtime_only_evaluation,
             }),
             added,
@@ -198,7 +204,7 @@ fn interim_topology(
     let removed = rows.nodes.iter().filter(|row| !kept.contains(&*row.id));
     let all_nodes = nodes.iter().map(planned_node).chain(removed.map(stored_node));
     let instances = interim_instances(rows, added, relationships)?;
-    Ok(Topology::new(all_nodes.collect::<Result<_, _>>()?, instances))
+    Ok(topology_of(rows, all_nodes.collect::<Result<_, _>>()?, instances))
 }
 
 /// Returns the values that the update replaces, by instance. The topology is that during the update.
@@ -253,14 +259,10 @@ fn evaluated_plan(
     parameters: &StartUpdate,
     surroundings: &dyn ManagerLookup,
 ) -> Result<Plan, UpdateError> {
-    // Existing inputs that the new blueprint no longer declares are dropped. Inputs that the request supplies must be
-    // declared.
-    let mut inputs: Map = plan_map(&rows.deployment.inputs)
-        .iter()
-        .filter(|(name, _)| declared.inputs.contains_key(*name))
-        .filter(|(name, _)| !parameters.reset_inputs.iter().any(|reset| **reset == ***name))
-        .map(|(name, value)| (name.clone(), value.clone()))
-        .collect();
+    let mut inputs = kept_inputs(declared, &plan_map(&rows.deployment.inputs));
+    for name in &parameters.reset_inputs {
+        inputs.remove(name.as_str());
+    }
     for (name, value) in &parameters.inputs {
         inputs.insert(name.as_str(), PlanValue::from(value));
     }
@@ -336,6 +338,25 @@ fn with_current_counts(new: &Map, stored: &Map) -> PlanValue {
         }
     }
     groups.into()
+}
+
+/// Returns the nodes and scaling groups that keep another instance count than a new deployment would have.
+fn kept_counts(plan: &Plan, scaling_groups: &PlanValue) -> BTreeMap<String, KeptCount> {
+    let mut scalables = Vec::from_iter(plan.nodes.iter().map(|node| (&node.name, node.scalable())));
+    for (name, group) in scaling_groups.as_map().into_iter().flat_map(Map::iter) {
+        let properties = group.get("properties").and_then(PlanValue::as_map);
+        scalables.extend(properties.map(|properties| (name, properties)));
+    }
+    let mut counts = BTreeMap::new();
+    for (name, properties) in scalables {
+        let count = |key: &str| properties.get(key).and_then(PlanValue::as_i64);
+        if let (Some(current), Some(declared)) = (count("planned_instances"), count("default_instances"))
+            && current != declared
+        {
+            counts.insert(name.to_string(), KeptCount { current, declared });
+        }
+    }
+    counts
 }
 
 /// Returns a node's row for the duration of the update. Removed relationships stay until the end, because they must be

@@ -14,12 +14,18 @@ pub struct SystemProperties {
     pending_install: Value,
     pending_reinstall: Value,
     pending_relationships: Value,
+    pending_rollback: Value,
 }
 
 impl SystemProperties {
     /// Returns whether an update has skipped a change of the instance.
     pub fn has_pending_changes(&self) -> bool {
         self.pending_install == true || self.pending_reinstall == true || self.pending_relationships.is_array()
+    }
+
+    /// Returns whether the rollback of an update has failed to restore the instance.
+    pub fn has_failed_rollback(&self) -> bool {
+        self.pending_rollback == true
     }
 }
 
@@ -35,6 +41,19 @@ pub struct CheckResult {
     #[serde(deserialize_with = "super::if_valid")]
     pub ok: Option<bool>,
     pub result: Value,
+    unknown: Value,
+}
+
+impl CheckResult {
+    /// Returns whether the check could not run or timed out, so that it says nothing about the instance.
+    pub fn is_unknown(&self) -> bool {
+        self.unknown == true
+    }
+
+    /// Returns whether the check ran and raised an error.
+    pub fn has_failed(&self) -> bool {
+        self.ok == Some(false) && !self.is_unknown()
+    }
 }
 
 /// One of the `steps` of a deployment update.

@@ -9,6 +9,8 @@ use crate::python_text;
 
 /// The library writes `output.json` piece by piece, so the file stops after this text if the result cannot be encoded.
 const RESULT_PREFIX: &[u8] = br#"{"type": "result", "payload": "#;
+const NOT_JSON: &str =
+    "the operation returned a value that is not JSON: see operations.log in the deployment's working directory";
 
 /// The content of `output.json`.
 #[derive(Deserialize)]
@@ -55,13 +57,20 @@ pub(super) fn parse_result(code: i32, output: &[u8]) -> Result<Value, OperationE
         _ if code < 0 => Err(OperationError::non_recoverable(format!(
             "Process terminated (rc={code})"
         ))),
-        Err(_) if code == 1 && output.starts_with(RESULT_PREFIX) => Err(OperationError::non_recoverable(
-            "the operation returned a value that is not JSON: see operations.log in the deployment's working directory",
-        )),
+        Err(_) if code == 1 && output.starts_with(RESULT_PREFIX) => Err(OperationError::non_recoverable(NOT_JSON)),
         _ => Err(OperationError::non_recoverable(format!(
             "Unhandled exception occurred in operation dispatch (rc={code}): see operations.log in the \
              deployment's working directory"
         ))),
+    }
+}
+
+/// Counts the result of a drift check that is not JSON as a drift. Such a check, like that of the Helm plugin, has
+/// returned an object that describes the difference. The outcome of any other operation stays unknown.
+pub(super) fn classify(error: OperationError, operation: &str) -> OperationError {
+    match error.message == NOT_JSON && operation.ends_with(".check_drift") {
+        true => error.conclusive(),
+        false => error,
     }
 }
 
@@ -193,6 +202,13 @@ mod tests {
         let messages: Vec<_> = error.causes.iter().map(|cause| cause.message.as_str()).collect();
         assert_eq!(messages, ["first", "odd", "no"]);
         assert_eq!(error.causes[2].traceback, "line 1");
+    }
+
+    #[test]
+    fn a_result_that_is_not_json_is_conclusive_only_for_a_drift_check() {
+        let error = parse_result(1, RESULT_PREFIX).unwrap_err();
+        assert!(!classify(error.clone(), "lifecycle.check_drift").is_outcome_unknown());
+        assert!(classify(error, "validation.check_status").is_outcome_unknown());
     }
 
     #[test]

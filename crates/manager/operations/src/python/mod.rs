@@ -263,7 +263,7 @@ impl Inner {
         tokio::select! {
             biased;
             () = shutdown.requested() => {}
-            exit = process.wait() => return result_of(exit, shutdown).await,
+            exit = process.wait() => return result_of(exit, &call, shutdown).await,
             () = &mut serve_link => {}
         }
         // The link stays open during the kill, so that the process can receive the reason and clean up.
@@ -323,7 +323,7 @@ impl Inner {
         let stopped = tokio::select! {
             biased;
             () = shutdown.requested() => Stopped::Cancelled,
-            exit = process.wait() => return result_of(exit, shutdown).await,
+            exit = process.wait() => return result_of(exit, call, shutdown).await,
             () = deadline => OperationError::timed_out(&call.context).into(),
         };
         process.kill().await;
@@ -390,7 +390,11 @@ impl Inner {
 }
 
 /// Returns the result of a process that has exited.
-async fn result_of(exit: Result<ProcessExit, ServerError>, shutdown: &Shutdown) -> Result<Value, Stopped> {
+async fn result_of(
+    exit: Result<ProcessExit, ServerError>,
+    call: &OperationCall,
+    shutdown: &Shutdown,
+) -> Result<Value, Stopped> {
     let is_signalled = match &exit {
         Ok(exit) => SHUTDOWN_SIGNALS.iter().any(|signal| exit.code == -(*signal as i32)),
         Err(_server_died) => true,
@@ -399,7 +403,9 @@ async fn result_of(exit: Result<ProcessExit, ServerError>, shutdown: &Shutdown) 
         return Err(Stopped::Cancelled);
     }
     let exit = exit.map_err(|error| local_error(&error))?;
-    Ok(exit_result::parse_result(exit.code, exit.output.as_bytes())?)
+    let operation = call.context.operation_name.as_deref().unwrap_or_default();
+    let result = exit_result::parse_result(exit.code, exit.output.as_bytes());
+    Ok(result.map_err(|error| exit_result::classify(error, operation))?)
 }
 
 /// Writes a file below `root`, so that all accounts can read it. Every worker writes these files again when it starts.

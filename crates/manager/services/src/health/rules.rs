@@ -24,6 +24,8 @@ pub(super) fn assess(deployment: DeploymentSummary) -> DeploymentHealth {
         interrupted,
         unavailable,
         drifted,
+        unknown,
+        not_rolled_back,
     } = deployment.instances;
     let share = |count: usize| {
         format!(
@@ -66,6 +68,11 @@ pub(super) fn assess(deployment: DeploymentSummary) -> DeploymentHealth {
                 failure,
             )
         }
+        _ if not_rolled_back > 0 => (
+            HealthStatus::Failed,
+            format!("the rollback of an update failed on {}", share(not_rolled_back)),
+            failure.filter(|execution| execution.workflow_id == "update"),
+        ),
         _ if interrupted > 0 || stopped > 0 && failure.is_some_and(|execution| execution.workflow_id == "restart") => {
             let error = failure.map(|execution| summarize_error(&execution.error));
             let error = error.filter(|error| !error.is_empty());
@@ -90,6 +97,11 @@ pub(super) fn assess(deployment: DeploymentSummary) -> DeploymentHealth {
         ),
         None if started < total => (HealthStatus::NotInstalled, String::new(), None),
         None if stopped > 0 => (HealthStatus::Stopped, share(stopped), None),
+        None if unknown > 0 => (
+            HealthStatus::Healthy,
+            format!("the result of the last check is unknown on {}", share(unknown)),
+            None,
+        ),
         None => (HealthStatus::Healthy, String::new(), None),
     };
     DeploymentHealth {

@@ -128,6 +128,21 @@ impl Store {
         Ok(rows.into_iter().map(blueprint).collect())
     }
 
+    /// Returns the location of the tenant's blueprint with this ID, or else of the global one.
+    ///
+    /// # Errors
+    /// [`StoreError::NotFound`] if the blueprint does not exist.
+    pub async fn blueprint_locate(&self, tenant: &TenantName, id: &BlueprintId) -> Result<StoredBlueprint, StoreError> {
+        let client = self.client().await?;
+        let sql = "SELECT tenant_name AS tenant, id, coalesce(main_file_name, '') AS main_file_name FROM blueprints
+            WHERE id = $2 AND (tenant_name = $1 OR visibility = 'global') ORDER BY tenant_name <> $1 LIMIT 1";
+        let row = client.read_opt(sql, &[&tenant, &id]).await?;
+        let row = row.ok_or_else(|| StoreError::not_found("Blueprint", id))?;
+        Ok(from_row! { row => StoredBlueprint,
+            tenant, id, main_file_name
+        })
+    }
+
     /// Returns the blueprint that `importer` imports under `namespace`, or `None` if the namespace does not refer to a
     /// blueprint.
     pub async fn blueprint_imported(

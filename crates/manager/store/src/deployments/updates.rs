@@ -18,7 +18,7 @@ use crate::{NewInstance, NewNode, PROTECTION_LABEL, Store, StoreError, WritableR
 /// SQL for the system properties in which an instance keeps the changes that an update has skipped.
 macro_rules! pending_changes {
     () => {
-        "'{pending_install,pending_reinstall,pending_relationships,installed_values}'::text[]"
+        "'{pending_install,pending_reinstall,pending_relationships,pending_rollback,installed_values}'::text[]"
     };
 }
 pub(crate) use pending_changes;

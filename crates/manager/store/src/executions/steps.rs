@@ -147,6 +147,8 @@ fn step_statement(on_duplicate_event: &str) -> String {
                 WHEN 'started' THEN i.system_properties - '{{status,previous_status,configuration_drift,
                     source_relationships_configuration_drift,target_relationships_configuration_drift,
                     pending_install}}'::text[]
+                    -- An install also sets the state of an instance that is started already, but repairs nothing then.
+                    - CASE i.state WHEN 'started' THEN '{{}}'::text[] ELSE '{{pending_rollback}}' END
                 WHEN 'deleted' THEN i.system_properties - {PENDING_CHANGES}
                 ELSE i.system_properties END
             FROM unnest($instances::text[], $instance_states::text[]) AS r (id, state)

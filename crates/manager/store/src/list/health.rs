@@ -69,8 +69,12 @@ impl Store {
                         'stopped', count(*) FILTER (WHERE state = 'started' AND {SERVICE_STATE} = 'stopped'),
                         'interrupted', count(*) FILTER (WHERE state = 'started' AND {SERVICE_STATE} = 'failed'),
                         'unavailable', count(*) FILTER (WHERE state = 'started' AND {SERVICE_STATE} IS NULL
-                            AND is_unavailable(system_properties)),
-                        'drifted', count(*) FILTER (WHERE state = 'started' AND has_drifted(system_properties)))
+                            AND has_failed_status_check(system_properties)),
+                        'drifted', count(*) FILTER (WHERE state = 'started'
+                            AND has_configuration_drift(system_properties)),
+                        'unknown', count(*) FILTER (WHERE state = 'started' AND has_unknown_check(system_properties)),
+                        'not_rolled_back', count(*) FILTER (WHERE state NOT IN ('uninitialized', 'deleted')
+                            AND system_properties @> '{{\"pending_rollback\": true}}'))
                     FROM node_instances WHERE deployment_row_id = d.row_id),
                 'components', component.ids,
                 'nonresponsive_hosts',

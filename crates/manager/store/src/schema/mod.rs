@@ -29,7 +29,7 @@ mod embedded {
 }
 
 /// The SQL that runs once when each cluster version is finalized, oldest first.
-const FINAL_MIGRATIONS: &[(u32, &str)] = &[];
+const FINAL_MIGRATIONS: &[(u32, &str)] = &[(7, "DROP INDEX node_instances_drifted")];
 /// Advisory lock key that serializes the migrations of managers that start concurrently. The value is arbitrary but
 /// must not be used for any other lock.
 const MIGRATION_LOCK: i64 = 0x434f_4e43_4c41_5645;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::consent::{self, has_resource};
-use super::{Phase, PlanError, VERIFY, check, is_set, reinstall, require_installed, uninstall_all};
+use super::{PendingChanges, Phase, PlanError, VERIFY, check, is_set, reinstall, require_installed, uninstall_all};
 use crate::graph::{Graph, IdSource, OnFailure};
 use crate::lifecycle::{InstanceAction, build_lifecycle_graph, heal};
 use crate::topology::Topology;
@@ -41,6 +41,10 @@ pub(super) fn phases(parameters: &Value) -> Vec<&'static str> {
         VERIFY,
     ];
     check.into_iter().chain(repairs).collect()
+}
+
+pub(super) fn runs_heal_operations(phase: &Phase) -> bool {
+    [HEALING, HEAL_COMPOSITION].contains(&phase.name.as_str())
 }
 
 /// What the last status check or heal operation says about an instance.
@@ -171,7 +175,7 @@ impl<'p> HealPlanner<'p> {
         let is_due = |id: &str| match self.health(id) {
             Health::Unhealthy => true,
             Health::Unknown => self.named == Some(id),
-            Health::Healthy | Health::Unchecked => false,
+            Health::Healthy | Health::Unchecked => PendingChanges::of(self.topology, id).pending_rollback,
         };
         self.select(|id| is_due(id) && self.can_heal(id) && !to_reinstall.contains(id))
     }

@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 use super::consent::{MissingConsent, has_resource, refusal_for_parent};
 use super::update_selection::{Drift, PhasePlanner, forbids_reinstall_on_failure, has_drift_check};
 use super::update_unapplied::{KeptCount, abridged};
-use super::{Effect, NextAction, Phase, PlanError, check, install_all, is_set, reinstall, uninstall_all, update_rollback};
+use super::{
+    Effect, NextAction, Phase, PlanError, check, install_all, is_set, reinstall, uninstall_all, update_rollback,
+};
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, OnFailure};
 use crate::lifecycle::{
@@ -131,13 +133,11 @@ fn rollback_actions() -> [NextAction; 7] {
 fn failure(parameters: &Value, phase: &Phase) -> Option<String> {
     match &phase.outcome {
         GraphOutcome::Failed(reason) => Some(reason.clone()),
-        GraphOutcome::Succeeded if phase.name == HEAL && !phase.unknown_outcomes.is_empty() => {
-            Some(format!(
-                "the heal operation of these instances timed out or could not run, so their state is unknown: {}{}",
-                abridged(&phase.unknown_outcomes),
-                quoted_cause(phase, phase.unknown_outcomes.first()?)
-            ))
-        }
+        GraphOutcome::Succeeded if phase.name == HEAL && !phase.unknown_outcomes.is_empty() => Some(format!(
+            "the heal operation of these instances timed out or could not run, so their state is unknown: {}{}",
+            abridged(&phase.unknown_outcomes),
+            quoted_cause(phase, phase.unknown_outcomes.first()?)
+        )),
         // Otherwise, the next phase finds out from the topology whether the failed instances are reinstalled.
         GraphOutcome::Succeeded if phase.name == UPDATE && forbids_reinstall_on_failure(parameters) => {
             update_operation_failure(parameters, phase)

@@ -27,12 +27,20 @@ pub struct PendingChanges {
     /// These relationships were added, but not established.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pending_relationships: Vec<Link>,
+    /// The rollback of an update has not restored the instance.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub pending_rollback: bool,
     /// The values that the pending reinstall uninstalls the instance with.
     #[serde(skip_serializing_if = "InstalledValues::is_empty")]
     pub installed_values: InstalledValues,
 }
 
 impl PendingChanges {
+    pub(super) fn of(topology: &Topology, instance: &str) -> Self {
+        // API clients can store anything in the system properties.
+        Self::deserialize(topology.check_results(instance)).unwrap_or_default()
+    }
+
     /// Returns whether the system properties of an instance name a pending change.
     pub fn exist_in(system_properties: &serde_json::Value) -> bool {
         Self::deserialize(system_properties).is_ok_and(|pending| pending != Self::default())
@@ -46,8 +54,7 @@ impl UpdateDiff {
             topology.state_of(id) == "started" && !removed.contains(id)
         };
         for id in topology.instance_ids() {
-            // API clients can store anything in the system properties.
-            let pending = PendingChanges::deserialize(topology.check_results(id)).unwrap_or_default();
+            let pending = PendingChanges::of(topology, id);
             if pending.pending_install && !topology.is_installed(id) && !self.removed.contains(id) {
                 self.added.insert(id.to_owned());
             }

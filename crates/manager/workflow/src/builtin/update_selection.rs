@@ -11,7 +11,7 @@ use super::update::{
     ROLLBACK_ESTABLISH, ROLLBACK_INSTALL, ROLLBACK_UNINSTALL, ROLLBACK_UNLINK, ROLLBACK_UPDATE, STATUS, UNINSTALL,
     UNLINK, UPDATE, UPDATE_DEPENDENTS, UPDATE_OPERATIONS, UpdateDiff,
 };
-use super::{Phase, check, is_set};
+use super::{PendingChanges, Phase, check, is_set};
 use crate::engine::is_falsy;
 use crate::topology::Topology;
 
@@ -24,7 +24,7 @@ pub(super) fn has_drift_check(topology: &Topology, id: &str) -> bool {
         .is_some_and(|call| !call.is_built_in())
 }
 
-fn has_update_operation(topology: &Topology, id: &str) -> bool {
+pub(super) fn has_update_operation(topology: &Topology, id: &str) -> bool {
     UPDATE_OPERATIONS
         .iter()
         .any(|name| topology.operation(id, name).is_some())
@@ -70,7 +70,7 @@ impl<'p> PhasePlanner<'p> {
         is_set(self.parameters, name)
     }
 
-    fn phase(&self, name: &str) -> Option<&Phase> {
+    pub(super) fn phase(&self, name: &str) -> Option<&'p Phase> {
         self.completed.iter().find(|phase| phase.name == name)
     }
 
@@ -278,7 +278,7 @@ impl<'p> PhasePlanner<'p> {
         !self.parameters["plugins_update_id"].is_null()
     }
 
-    fn has_changed(&self, id: &str) -> bool {
+    pub(super) fn has_changed(&self, id: &str) -> bool {
         self.difference.changed.contains(id) || self.difference.with_changed_inputs.contains(id)
     }
 
@@ -293,14 +293,26 @@ impl<'p> PhasePlanner<'p> {
         left
     }
 
-    /// Returns the existing instances whose changes a successful update only stores. Either the user has skipped their
-    /// reinstall, or an install or uninstall has left them incomplete.
-    pub(super) fn with_deferred_changes<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
-        let is_incomplete = |id: &str| topology.is_installed(id) && topology.state_of(id) != "started";
-        let mut deferred = BTreeSet::from_iter(topology.instance_ids());
-        deferred.retain(|id| self.has_changed(id) && is_incomplete(id) && !self.is_plugins_update());
-        deferred.extend(self.left_unchanged(topology));
-        deferred
+    /// Returns whether this update's drift check of an instance has raised an error, which is how many plugins report
+    /// a drift.
+    pub(super) fn has_failed_drift_check(&self, topology: &Topology, id: &str) -> bool {
+        let own = &topology.check_results(id)["configuration_drift"];
+        let has_raised = own["ok"] == false && own["unknown"] != true;
+        has_raised && self.phase(DRIFT).is_some() && has_drift_check(topology, id)
+    }
+
+    /// Returns a reason to run an instance's update operations that never justifies a reinstall.
+    pub(super) fn in_place_reason(&self, topology: &Topology, id: &str) -> Option<&'static str> {
+        let reason = if self.difference.changed_files.contains_key(topology.node_of(id)) {
+            "A file that it names has changed."
+        } else if PendingChanges::of(topology, id).pending_rollback && !self.is_plugins_update() {
+            "The rollback of an earlier update failed."
+        } else if self.has_failed_drift_check(topology, id) {
+            "Its drift check failed."
+        } else {
+            return None;
+        };
+        has_update_operation(topology, id).then_some(reason)
     }
 
     /// Returns how an instance differs from the blueprint. A drift check can add to the blueprint's changes, but never
@@ -333,6 +345,7 @@ impl<'p> PhasePlanner<'p> {
         let mut updatable = self.kept(topology);
         updatable.retain(|id| match self.drift(topology, id) {
             _ if to_reinstall.contains(id) => false,
+            _ if self.in_place_reason(topology, id).is_some() => true,
             Drift::None => topology.is_composition(id),
             Drift::Own => has_update_operation(topology, id),
             Drift::OfRelationships => true,

@@ -59,7 +59,7 @@ impl Engine {
         for mut task in graph.tasks {
             if finished.contains(&task.id) {
                 if task.state == OperationState::Failed {
-                    self.note_ignored_failure(instance(&task), task.has_unknown_outcome);
+                    self.note_ignored_failure(instance(&task), stored_failure(&task), task.has_unknown_outcome);
                 }
                 continue;
             }
@@ -78,13 +78,7 @@ impl Engine {
                 blockers += usize::from(!started.contains(&parent));
             }
             if task.state == OperationState::Failed {
-                let reason = task.failure.clone();
-                let reason = reason.unwrap_or_else(|| format!("{} failed earlier", task.kind.name()));
-                let reason = match &task.kind {
-                    TaskKind::Operation(call) => report::summary(call, &reason),
-                    _ => reason,
-                };
-                failed.push((task.parent, reason, task.has_unknown_outcome));
+                failed.push((task.parent, stored_failure(&task), task.has_unknown_outcome));
             } else if !matches!(task.kind, TaskKind::Subgraph(_)) {
                 if task.state == OperationState::Started {
                     self.interrupted.insert(task.id);
@@ -122,6 +116,16 @@ impl Engine {
                 self.make_ready(id);
             }
         }
+    }
+}
+
+/// Returns the error of a task that failed in an earlier run.
+fn stored_failure(task: &Task) -> String {
+    let reason = task.failure.clone();
+    let reason = reason.unwrap_or_else(|| format!("{} failed earlier", task.kind.name()));
+    match &task.kind {
+        TaskKind::Operation(call) => report::summary(call, &reason),
+        _ => reason,
     }
 }
 

@@ -10,7 +10,7 @@ mod removals;
 mod retry;
 mod step;
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 
 use conclave_types::{OperationId, OperationState};
 use serde_json::Value;
@@ -65,6 +65,8 @@ pub struct Engine {
     ignored_failures: BTreeSet<String>,
     /// The instances for which the ignored failure has an unknown outcome.
     unknown_outcomes: BTreeSet<String>,
+    /// The error of each instance's first ignored failure.
+    ignored_causes: BTreeMap<String, String>,
     /// The topology for planning lifecycle retries.
     topology: Topology,
     /// The instances that a lifecycle retry may uninstall.
@@ -89,6 +91,7 @@ impl Engine {
             first_failure_ms: None,
             ignored_failures: BTreeSet::new(),
             unknown_outcomes: BTreeSet::new(),
+            ignored_causes: BTreeMap::new(),
             topology: Topology::default(),
             consent: Consent::default(),
         };
@@ -156,7 +159,22 @@ impl Engine {
         &self.unknown_outcomes
     }
 
-    fn note_ignored_failure(&mut self, instance: Option<String>, is_outcome_unknown: bool) {
+    /// Returns the error of each instance's first ignored failure, in this run or an earlier one.
+    pub fn ignored_causes(&self) -> &BTreeMap<String, String> {
+        &self.ignored_causes
+    }
+
+    /// Returns the instances whose subgraph has neither succeeded nor had its failure ignored.
+    pub fn unfinished_instances(&self) -> BTreeSet<String> {
+        let tasks = self.tasks.values().map(|entry| &entry.task);
+        let subgraphs = tasks.filter(|task| matches!(task.kind, TaskKind::Subgraph(_)));
+        subgraphs.filter_map(instance).collect()
+    }
+
+    fn note_ignored_failure(&mut self, instance: Option<String>, cause: String, is_outcome_unknown: bool) {
+        if let Some(instance) = &instance {
+            self.ignored_causes.entry(instance.clone()).or_insert(cause);
+        }
         if is_outcome_unknown {
             self.unknown_outcomes.extend(instance.clone());
         }
@@ -388,7 +406,7 @@ impl Engine {
         if entry.task.on_failure.is_ignored() {
             step.events.extend(report::failure_ignored(&entry.task));
             let instance = instance(&entry.task);
-            self.note_ignored_failure(instance, is_outcome_unknown);
+            self.note_ignored_failure(instance, reason, is_outcome_unknown);
             self.abandon(id);
             return self.remove(id, step);
         }

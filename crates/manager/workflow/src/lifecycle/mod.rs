@@ -167,14 +167,6 @@ impl SubgraphPlan {
         }
     }
 
-    /// Returns a subgraph that only logs an event.
-    pub(crate) fn notice(steps: StepBuilder<'_>, text: &str) -> Self {
-        Self {
-            stages: vec![vec![steps.event(text)]],
-            ..Self::empty(steps.instance())
-        }
-    }
-
     /// Adds the subgraph to a graph. Returns its ID and the tasks of each stage.
     fn add(
         self,

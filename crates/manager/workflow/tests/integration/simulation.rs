@@ -141,6 +141,8 @@ impl World {
             outcome,
             ignored_failures: engine.ignored_failures().clone(),
             unknown_outcomes: engine.unknown_outcomes().clone(),
+            ignored_causes: engine.ignored_causes().clone(),
+            unfinished: engine.unfinished_instances(),
             instances: instances.clone(),
             difference: None,
         };

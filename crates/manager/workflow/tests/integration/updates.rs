@@ -71,9 +71,8 @@ fn difference(old: &Blueprint, new: &Blueprint, changed: &[&str]) -> UpdateDiff 
         extended: links(new, old),
         reduced: links(old, new),
         changed: changed.iter().map(|name| instance(name)).collect(),
-        with_changed_inputs: BTreeSet::new(),
-        replaced: BTreeSet::new(),
         started: old.nodes.keys().map(|name| instance(name)).collect(),
+        ..UpdateDiff::default()
     }
 }
 
@@ -477,6 +476,143 @@ fn failed_update_is_rolled_back() {
             && program.rolls_back_on_cancel(&completed)
             && !program.is_rolling_back(&completed)
     );
+}
+
+impl Deployment {
+    /// Returns the program of an update that has ended, and its phases in order.
+    fn replay(&self, parameters: &Value) -> (Program, Vec<Phase>) {
+        let program = Program::update(parameters.clone());
+        let mut completed = Vec::new();
+        loop {
+            let name = match program.next(&completed) {
+                NextAction::End(_) => return (program, completed),
+                NextAction::Effect(effect) => format!("{effect:?}"),
+                NextAction::Graph(name) => name,
+            };
+            completed.push(self.stored_phases[&name].clone());
+        }
+    }
+
+    /// Runs an update that succeeds, and returns its list of unapplied changes.
+    fn unapplied(&mut self, parameters: &Value, fail: &dyn Fn(&str) -> bool) -> String {
+        assert_eq!(self.run(parameters, fail, ALL_PHASES), Some(GraphOutcome::Succeeded));
+        let (program, completed) = self.replay(parameters);
+        let topology = decode_topology(&self.nodes, &self.instances);
+        program.unapplied_changes(&completed, &topology).unwrap_or_default()
+    }
+}
+
+/// Returns an unchanged deployment in which only `module` has an update operation. Both nodes have a drift check.
+fn module_and_fixed() -> Deployment {
+    let mut blueprint = blueprint(&[], &[]);
+    blueprint.nodes.insert("fixed", vec!["create", "delete", "check_drift"]);
+    blueprint
+        .nodes
+        .insert("module", vec!["create", "delete", "check_drift", "update"]);
+    Deployment::new(blueprint.clone(), blueprint, &[])
+}
+
+#[test]
+fn a_changed_file_or_a_failed_drift_check_runs_update_operations_and_never_a_reinstall() {
+    for parameters in [
+        json!({}),
+        json!({"force_reinstall": true}),
+        json!({"allow_reinstall": true}),
+    ] {
+        for has_new_file in [true, false] {
+            let mut deployment = module_and_fixed();
+            for node in ["fixed", "module"].into_iter().filter(|_| has_new_file) {
+                let files = BTreeSet::from(["main.tf".to_owned()]);
+                deployment.difference.changed_files.insert(node.into(), files);
+            }
+            let fails = |attempt: &str| !has_new_file && attempt.ends_with("check_drift");
+            let unapplied = deployment.unapplied(&parameters, &fails);
+            assert_eq!(deployment.attempts[2..], ["module_1:update"]);
+            assert!(
+                unapplied.contains("`-r fixed_1`") && !unapplied.contains("module"),
+                "{unapplied}"
+            );
+        }
+    }
+    let mut unchanged = module_and_fixed();
+    assert_eq!(unchanged.unapplied(&json!({}), &|_| false), "");
+    assert_eq!(unchanged.attempts[2..], [""; 0]);
+}
+
+#[test]
+fn an_update_lists_withheld_reinstalls_and_instances_that_are_not_installed() {
+    let mut deployment = module_and_fixed();
+    row_of(&mut deployment.instances, "module_1")["state"] = json!("creating");
+    deployment.unapplied(&json!({}), &|_| false);
+    let drift = json!({"configuration_drift": {"ok": true, "result": true}});
+    row_of(&mut deployment.instances, "fixed_1")["system_properties"] = drift;
+    let unapplied = deployment.unapplied(&json!({}), &|_| false);
+    let lines = Vec::from_iter(unapplied.lines());
+    assert_eq!(lines.len(), 3, "{unapplied}");
+    assert!(lines[1].contains("not installed: module_1."), "{unapplied}");
+    assert!(
+        lines[2].contains("without consent: fixed_1.") && lines[2].contains("`-r fixed_1`"),
+        "{unapplied}"
+    );
+}
+
+/// Runs an update in which these operations always fail. Returns its error, and each instance that the rollback has not
+/// restored, with the targets of its missing relationships.
+fn failed_rollback(mut deployment: Deployment, failing: &[&str]) -> (String, Vec<String>) {
+    let parameters = json!({});
+    let outcome = deployment.run(&parameters, &|attempt| failing.contains(&attempt), ALL_PHASES);
+    let Some(GraphOutcome::Failed(error)) = outcome else {
+        panic!("the update must fail")
+    };
+    let (program, completed) = deployment.replay(&parameters);
+    let result = program.rollback_result(&completed, &decode_topology(&deployment.nodes, &deployment.instances));
+    let mut unrestored = Vec::new();
+    for (id, links) in result.unrestored {
+        let targets: String = links.iter().map(|link| format!(" to {}", link.target)).collect();
+        unrestored.push(id + &targets);
+    }
+    (error, unrestored)
+}
+
+#[test]
+fn every_failed_phase_of_a_rollback_names_its_instances() {
+    let (old, new) = old_and_new_blueprint();
+    let replacing = || Deployment::new(old.clone(), new.clone(), &[]);
+    assert_eq!(failed_rollback(replacing(), &["cache_1:create"]).1, [""; 0]);
+    let (error, unrestored) = failed_rollback(replacing(), &["cache_1:create", "cache_1:delete"]);
+    assert!(
+        error.contains("resources may be left") && unrestored.is_empty(),
+        "{error}"
+    );
+    let (_, unrestored) = failed_rollback(replacing(), &["cache_1:create", "old_1:create"]);
+    assert_eq!(unrestored, ["app_1 to old_1", "old_1"]);
+
+    let linked = |related: &[(&'static str, &'static str)]| blueprint(&["a", "b", "c"], related);
+    let relinking = Deployment::new(linked(&[("a", "b")]), linked(&[("a", "c")]), &[]);
+    assert_eq!(failed_rollback(relinking, &["a_1:establish"]).1, ["a_1 to b_1"]);
+    let linking = Deployment::new(linked(&[]), linked(&[("a", "c")]), &[]);
+    assert_eq!(failed_rollback(linking, &["a_1:establish", "a_1:unlink"]).1, ["a_1"]);
+
+    let mut updating = module_and_fixed();
+    updating.difference.changed.insert(instance("module"));
+    let (error, unrestored) = failed_rollback(updating, &["module_1:update"]);
+    assert_eq!(unrestored, ["module_1"]);
+    assert_eq!(error.matches("lifecycle.update): E: no").count(), 2, "{error}");
+}
+
+#[test]
+fn an_engine_that_takes_over_knows_the_cause_of_an_ignored_failure() {
+    let mut deployment = module_and_fixed();
+    deployment.difference.changed.insert(instance("module"));
+    deployment.unapplied(&json!({}), &|_| false);
+    let (program, mut completed) = deployment.replay(&json!({}));
+    completed.truncate(completed.iter().position(|phase| phase.name == "update").unwrap());
+    let topology = decode_topology(&deployment.nodes, &deployment.instances);
+    let mut graph = program.graph(&completed, &topology, &mut Ids(0)).unwrap();
+    graph.tasks[0].state = conclave_types::OperationState::Failed;
+    graph.tasks[0].failure = Some("the stored error".into());
+    let engine = conclave_workflow::Engine::new(graph, crate::support::settings());
+    assert_eq!(engine.ignored_causes()["module_1"], "the stored error");
 }
 
 fn blueprints() -> impl Strategy<Value = Blueprint> {

@@ -142,12 +142,12 @@ pub(in crate::schema) const API_DEPLOYMENTS: Fields = Fields::Columns(&[
     (
         "drifted_instances",
         "(SELECT count(*) FROM node_instances i
-        WHERE i.deployment_row_id = d.row_id AND has_drifted(i.system_properties))",
+        WHERE i.deployment_row_id = d.row_id AND has_configuration_drift(i.system_properties))",
     ),
     (
         "unavailable_instances",
         "(SELECT count(*) FROM node_instances i
-        WHERE i.deployment_row_id = d.row_id AND is_unavailable(i.system_properties))",
+        WHERE i.deployment_row_id = d.row_id AND has_failed_status_check(i.system_properties))",
     ),
     ("workdir_zip", "NULL"),
     (
@@ -229,8 +229,11 @@ pub(in crate::schema) const API_NODE_INSTANCES: Fields = Fields::Columns(&[
     ("system_properties", "i.system_properties"),
     ("relationships", "i.relationships"),
     ("scaling_groups", "i.scaling_groups"),
-    ("is_status_check_ok", "NOT is_unavailable(i.system_properties)"),
-    ("has_configuration_drift", "has_drifted(i.system_properties)"),
+    ("is_status_check_ok", "NOT has_failed_status_check(i.system_properties)"),
+    (
+        "has_configuration_drift",
+        "has_configuration_drift(i.system_properties)",
+    ),
 ]);
 
 pub(in crate::schema) const API_NODES: Fields = Fields::Columns(&[
@@ -264,13 +267,14 @@ pub(in crate::schema) const API_NODES: Fields = Fields::Columns(&[
     (
         "drifted_instances",
         "(SELECT count(*) FROM node_instances i
-        WHERE (i.deployment_row_id, i.node_id) = (n.deployment_row_id, n.id) AND has_drifted(i.system_properties))",
+        WHERE (i.deployment_row_id, i.node_id) = (n.deployment_row_id, n.id)
+        AND has_configuration_drift(i.system_properties))",
     ),
     (
         "unavailable_instances",
         "(SELECT count(*) FROM node_instances i
         WHERE (i.deployment_row_id, i.node_id) = (n.deployment_row_id, n.id)
-        AND is_unavailable(i.system_properties))",
+        AND has_failed_status_check(i.system_properties))",
     ),
 ]);
 

@@ -108,6 +108,8 @@ pub fn run_phase(
         outcome,
         ignored_failures: engine.ignored_failures().clone(),
         unknown_outcomes: engine.unknown_outcomes().clone(),
+        ignored_causes: engine.ignored_causes().clone(),
+        unfinished: engine.unfinished_instances(),
         instances: touched,
         difference: None,
     }
