@@ -75,8 +75,8 @@ pub(super) fn pending_steps(declared: &UpdateDiff, with_pending: &UpdateDiff, to
     steps
 }
 
-/// Returns a step for each changed file that `update` operations apply. `cfy` would announce a reinstall for the step of
-/// any other node.
+/// Returns a step for each changed file that `update` operations apply. `cfy` would announce a reinstall for the step
+/// of any other node.
 pub(super) fn file_steps(difference: &UpdateDiff, forecast: &Forecast) -> Vec<Step> {
     let updates = forecast.certain.iter().filter(|change| change.action == Action::Update);
     let mut steps = Vec::new();

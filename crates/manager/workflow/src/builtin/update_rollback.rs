@@ -85,7 +85,7 @@ fn missing_links(planner: &PhasePlanner<'_>, topology: &Topology) -> Vec<Link> {
     let Some(install) = planner.phase(ROLLBACK_INSTALL) else {
         return missing;
     };
-    // An instance that this phase does not install takes part only to establish its relationships to those that it does.
+    // The other instances of this phase only establish their relationships to the installed ones.
     for source in install.unfinished.difference(&install.instances) {
         for related in topology.relationships(source) {
             if install.instances.contains(related.target) {
