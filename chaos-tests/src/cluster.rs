@@ -122,6 +122,11 @@ impl TestCluster {
         Self::start(&program(), 1, Placement::Loopback, None, config).await
     }
 
+    /// Like [`Self::one_with`], with the given executable instead of this build's.
+    pub async fn one_with_program(program: &Path, config: Map<String, Value>) -> Self {
+        Self::start(program, 1, Placement::Loopback, None, config).await
+    }
+
     /// Starts this many nodes without RabbitMQ and InfluxDB, for faults that involve neither. This saves about five
     /// seconds of CPU time for each start of a node.
     ///

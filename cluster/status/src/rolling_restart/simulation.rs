@@ -215,6 +215,21 @@ fn restarts_end_one_node_at_a_time_and_leave_no_drain() {
 }
 
 #[test]
+fn internal_errors_and_due_restarts_neither_block_nor_delay_a_restart() {
+    let plan = |status: &ClusterStatus| {
+        RollingRestart::plan("run".into(), RestartOptions::default(), status, Timestamp::UNIX_EPOCH)
+    };
+    let mut status = assessed(3, |_, _| {});
+    let running = plan(&status).unwrap();
+    status.causes = vec![
+        Cause::new(crate::CauseCode::InternalErrors, "node2/requests", "it is so", None),
+        Cause::new(crate::CauseCode::RestartDue, "node3/programs", "it is so", None),
+    ];
+    assert_eq!(running.new_problems(&status), "");
+    plan(&status).unwrap();
+}
+
+#[test]
 fn only_problems_that_a_restart_worsens_block_it() {
     let plan_with = |subject: &str| {
         let mut status = assessed(3, |_, _| {});

@@ -13,6 +13,15 @@ use crate::retry::DatabaseUnavailable;
 #[derive(Debug, Clone, Copy)]
 pub struct Overloaded;
 
+/// Marks the response of a health check. Its status 500 reports the health, and is no internal error.
+#[derive(Debug, Clone, Copy)]
+pub struct HealthVerdict;
+
+/// Returns the response to a request whose handler has panicked.
+pub fn panic_response() -> Response {
+    Rejection(Error::internal("the request's handler has panicked")).into_response()
+}
+
 /// An error that is about to be sent.
 #[derive(Debug)]
 pub(crate) struct Rejection(pub(crate) Error);

@@ -44,7 +44,7 @@ use axum::middleware::{from_fn, from_fn_with_state, map_response};
 pub use admission::Admission;
 pub use agent_api::agent_router;
 pub use audit_fields::{Audit, AuditField, Disclosure};
-pub use error::Overloaded;
+pub use error::{HealthVerdict, Overloaded, panic_response};
 pub use list_cache::ListCache;
 pub use openapi::openapi;
 pub use route_table::{Access, Route};

@@ -18,6 +18,7 @@ pub mod doctor;
 mod elections;
 mod external_database;
 mod file_probe;
+mod internal_errors;
 mod joining;
 mod ldap_accounts;
 mod ldap_probe;

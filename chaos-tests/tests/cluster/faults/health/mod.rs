@@ -4,9 +4,11 @@ mod causes;
 mod clock;
 mod damaged_pages;
 mod hung_disk;
+mod internal_errors;
 pub(super) mod jobs;
 mod matrix;
 mod overload;
+mod replaced_programs;
 mod sizes;
 
 use std::time::Duration;

@@ -122,7 +122,8 @@ async fn cluster_status(session: &Session, options: StatusOptions) -> Result<Ren
 }
 
 fn with_health<T: Serialize>(has_failed: bool, failure: StatusCode, body: T) -> Rendered<T> {
-    Rendered::from_response((if has_failed { failure } else { StatusCode::OK }, Json(body)))
+    let status = if has_failed { failure } else { StatusCode::OK };
+    Rendered::from_response((status, axum::Extension(crate::HealthVerdict), Json(body)))
 }
 
 async fn tls(_: &Session) -> Result<&'static str> {
