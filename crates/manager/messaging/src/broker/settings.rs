@@ -87,6 +87,13 @@ impl LaunchSettings {
     }
 }
 
+/// Loads all modules of the running applications. Erlang otherwise loads a module at its first call, when an update may
+/// have removed the file, or replaced it with one that does not match the loaded modules.
+const PRELOAD_MODULES: &str = "[code:ensure_loaded(Module) || {App, _, _} <- application:which_applications(infinity), \
+    {ok, Modules} <- [application:get_key(App, modules)], Module <- Modules]";
+/// Preloading takes about two seconds of CPU time, so it waits until the node is serving.
+const PRELOAD_DELAY_MILLISECONDS: u32 = 60_000;
+
 fn arguments(layout: &Layout, endpoints: Endpoints<'_>) -> Vec<String> {
     // The manager's settings must override those that prelaunch derives from the environment, which include a plaintext
     // listener on port 5672. The epmd monitor is removed, because it starts an Erlang VM every minute to keep an unused
@@ -102,7 +109,9 @@ fn arguments(layout: &Layout, endpoints: Endpoints<'_>) -> Vec<String> {
     // survives its failure, for example if the port is in use.
     const MANAGEMENT: &str = ", timer:sleep(20000), \
         catch rabbit:start_apps([rabbitmq_web_dispatch, rabbitmq_management_agent, rabbitmq_management])";
-    let boot = format!("{BOOT}{}.", endpoints.management.map_or("", |_| MANAGEMENT));
+    let management = endpoints.management.map_or("", |_| MANAGEMENT);
+    let preload = format!("spawn(fun() -> timer:sleep({PRELOAD_DELAY_MILLISECONDS}), {PRELOAD_MODULES} end)");
+    let boot = format!("{BOOT}{management}, {preload}.");
     let distribution = endpoints.distribution.port().to_string();
     let interface = erlang_address(endpoints.distribution.ip());
     let config = layout.config_stem().display().to_string();
@@ -278,6 +287,19 @@ mod tests {
         let visible = format!("{:?} {:?}", launch.arguments, launch.environment);
         assert!(!visible.contains("secret") && !launch.definitions.contains("secret"));
         assert!(!visible.contains("cookie"));
+    }
+
+    #[test]
+    fn preloading_loads_the_modules_that_nothing_has_called() {
+        let installation = Installation::find(None, &Layout::new(Path::new("/data"))).unwrap();
+        let script = format!(
+            "{{ok, _}} = application:ensure_all_started(sasl), false = code:is_loaded(systools), {PRELOAD_MODULES}, \
+             {{file, _}} = code:is_loaded(systools), halt()."
+        );
+        let mut erl = std::process::Command::new(installation.erl);
+        erl.env("ERL_CRASH_DUMP_SECONDS", "0").env("HOME", "/");
+        let output = erl.args(["-noinput", "-eval", &script]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
     }
 
     #[test]
