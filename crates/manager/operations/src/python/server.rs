@@ -2,6 +2,9 @@
 //!
 //! `fork_server.py` describes the protocol. A server exits after an idle timeout. It also exits when this process dies
 //! for any reason: its standard input closes, and it kills the processes that it started.
+//!
+//! A server gets no more operations after an update of Python or of one of its libraries. Its forks would import the new
+//! modules into the old interpreter.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -9,7 +12,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_runtime::{Shutdown, Tasks};
+use conclave_runtime::process::Process;
+use conclave_runtime::{Shutdown, Tasks, run_blocking};
 use futures::StreamExt;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
@@ -112,6 +116,7 @@ pub(super) struct ProcessExit {
 #[derive(Debug, Clone)]
 struct ForkServer {
     requests: mpsc::Sender<QueuedRequest>,
+    process: Process,
 }
 
 #[derive(Debug)]
@@ -168,6 +173,7 @@ impl ForkServer {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut child = command.kill_on_drop(true).spawn()?;
+        let process = Process::from_child(&child)?;
         let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (Some(stdin), Some(stdout), Some(stderr)) = pipes else {
             return Err(std::io::Error::other("the process has no pipes"));
@@ -188,7 +194,7 @@ impl ForkServer {
             pending: HashMap::new(),
         };
         tasks.spawn("fork server", server_task.run(responses, queue, tasks.shutdown()));
-        Ok(Self { requests })
+        Ok(Self { requests, process })
     }
 
     /// Starts an operation.
@@ -202,9 +208,26 @@ impl ForkServer {
         }
     }
 
-    /// Returns whether the server has stopped accepting requests.
-    fn is_closed(&self) -> bool {
-        self.requests.is_closed()
+    /// Returns whether the server accepts requests, and runs the installed interpreter and libraries.
+    async fn is_reusable(&self) -> bool {
+        if self.requests.is_closed() {
+            return false;
+        }
+        let process = self.process;
+        match run_blocking(move || process.replaced_files()).await {
+            Ok(files) if files.is_empty() => true,
+            Ok(_) => {
+                tracing::info!(
+                    pid = process.pid,
+                    "an update has replaced a fork server's files; starting another"
+                );
+                false
+            }
+            Err(error) => {
+                tracing::debug!(pid = process.pid, %error, "failed to check the files of a fork server");
+                true
+            }
+        }
     }
 }
 
@@ -449,7 +472,9 @@ impl ForkServerPool {
             Arc::clone(running.entry(key.clone()).or_default())
         };
         let mut server = slot.lock().await;
-        if let Some(running) = server.as_ref().filter(|server| !server.is_closed()) {
+        if let Some(running) = server.as_ref()
+            && running.is_reusable().await
+        {
             return Ok(running.clone());
         }
         let (python, tenant) = key.clone();

@@ -1,5 +1,6 @@
 //! Tests that run real Python functions through Cloudify's library in a fork server.
 
+mod updates;
 mod worker;
 mod workflows;
 
