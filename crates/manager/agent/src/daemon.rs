@@ -12,6 +12,7 @@ use nix::unistd::Uid;
 
 use crate::AgentError;
 use crate::daemon_config::{DaemonConfig, find_account};
+use crate::needrestart::Exemption;
 
 /// Name of the agent's main process, which runs the operations.
 pub(crate) const WORKER: &str = "worker";
@@ -102,7 +103,8 @@ fn systemd_unit(config: &DaemonConfig) -> String {
         "[Unit]\nDescription=Conclave agent {name}\nAfter=network.target\n\
          ConditionPathExists={file}\nStartLimitIntervalSec=0\n\n\
          [Service]\nUser={user}\nExecStart=/usr/bin/env {program:?} run {file:?}\nRestart=on-failure\nRestartSec=2\n\
-         # Services that operations have started outlive it.\nKillMode=process\n\n\
+         # Services that operations have started outlive it.\nKillMode=process\n\
+         # A process that takes too much memory ends alone.\nOOMPolicy=continue\n\n\
          [Install]\nWantedBy=multi-user.target\n"
     )
 }
@@ -142,15 +144,20 @@ fn crontab_script(config: &DaemonConfig, line: &str) -> String {
 
 pub(crate) async fn create(config: &DaemonConfig) -> Result<(), AgentError> {
     let service = shell_quote(&config.settings.service_name);
+    let exempt = Exemption::of(&config.settings.service_name).install_script();
     match process_management(config) {
-        Systemd => run_as_root(&format!(
-            "printf %s {} > /etc/systemd/system/{service}.service; systemctl daemon-reload; systemctl enable {service}",
-            shell_quote(&systemd_unit(config))
-        ))
-        .await,
+        Systemd => {
+            run_as_root(&format!(
+                "{exempt}
+            printf %s {} > /etc/systemd/system/{service}.service; systemctl daemon-reload; systemctl enable {service}",
+                shell_quote(&systemd_unit(config))
+            ))
+            .await
+        }
         InitD => {
             run_as_root(&format!(
-                "printf %s {} > /etc/init.d/{service}; chmod 755 /etc/init.d/{service}
+                "{exempt}
+            printf %s {} > /etc/init.d/{service}; chmod 755 /etc/init.d/{service}
             if command -v update-rc.d; then update-rc.d {service} defaults
             elif command -v chkconfig; then chkconfig --add {service}
             elif command -v rc-update; then rc-update add {service} default; fi",
@@ -166,6 +173,28 @@ pub(crate) async fn create(config: &DaemonConfig) -> Result<(), AgentError> {
             .await
         }
     }
+}
+
+/// Adds what [`create`] writes today to a service that a release before 0.7 has created. An upgrade of the agent replaces
+/// only its program. The operator's own changes to the unit are kept.
+pub(crate) async fn upgrade_service(config: &DaemonConfig) -> Result<(), AgentError> {
+    let service = &config.settings.service_name;
+    let unit = Path::new("/etc/systemd/system").join(format!("{service}.service"));
+    let has_service = unit.exists() || Path::new("/etc/init.d").join(service).exists();
+    let exemption = Exemption::of(service);
+    if process_management(config) == Detach || !has_service || exemption.exists() {
+        return Ok(());
+    }
+    run_as_root(&format!("{}\n{}", oom_policy_script(&unit), exemption.install_script())).await
+}
+
+fn oom_policy_script(unit: &Path) -> String {
+    let unit = quote_path(unit);
+    format!(
+        "if [ -e {unit} ] && ! grep -q ^OOMPolicy= {unit}; then
+            sed -i '/^\\[Service]$/a OOMPolicy=continue' {unit}; systemctl daemon-reload
+        fi"
+    )
 }
 
 /// Returns the agent's process with the given role ([`WORKER`] or `SUPERVISOR`), if it is running.
@@ -235,17 +264,20 @@ pub(crate) async fn stop(config: &DaemonConfig) -> Result<(), AgentError> {
 /// because the service does not start without them.
 pub(crate) async fn remove(config: &DaemonConfig) -> Result<(), AgentError> {
     let service = shell_quote(&config.settings.service_name);
+    let remove_exemption = Exemption::of(&config.settings.service_name).removal_script();
     let unregistered = match process_management(config) {
         Systemd => {
             run_as_root(&format!(
-                "[ -e /etc/systemd/system/{service}.service ] || exit 0
+                "{remove_exemption}
+            [ -e /etc/systemd/system/{service}.service ] || exit 0
             systemctl disable {service}; rm /etc/systemd/system/{service}.service; systemctl daemon-reload"
             ))
             .await
         }
         InitD => {
             run_as_root(&format!(
-                "rm -f /etc/init.d/{service} /etc/rc?.d/[SK]??{service} /etc/runlevels/*/{service}"
+                "{remove_exemption}
+            rm -f /etc/init.d/{service} /etc/rc?.d/[SK]??{service} /etc/runlevels/*/{service}"
             ))
             .await
         }
@@ -256,4 +288,23 @@ pub(crate) async fn remove(config: &DaemonConfig) -> Result<(), AgentError> {
     let script = format!("chmod -R u+w {dir} || true; rm -rf {file} {work} {dir}; rmdir \"$(dirname {file})\" || true");
     run_as_user(config, &script).await?;
     unregistered
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_older_unit_gets_the_oom_policy_unless_the_operator_has_set_one() {
+        let unit = tempfile::NamedTempFile::new().unwrap();
+        let script = format!("systemctl() {{ :; }}\n{}", oom_policy_script(unit.path()));
+        for (before, after) in [
+            ("[Service]\nNice=5\n", "[Service]\nOOMPolicy=continue\nNice=5\n"),
+            ("[Service]\nOOMPolicy=kill\n", "[Service]\nOOMPolicy=kill\n"),
+        ] {
+            std::fs::write(unit.path(), before).unwrap();
+            run_shell(&["sh"], &script).await.unwrap();
+            assert_eq!(std::fs::read_to_string(unit.path()).unwrap(), after);
+        }
+    }
 }

@@ -80,6 +80,7 @@ impl Agent {
                 Ok(()) => {
                     failures = 0;
                     backoff.reset();
+                    self.restart_after_update();
                     period
                 }
                 Err(error) => {

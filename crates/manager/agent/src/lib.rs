@@ -12,6 +12,7 @@ mod error;
 mod heartbeat;
 mod log_file;
 mod monitoring;
+mod needrestart;
 mod package_source;
 mod service_tasks;
 mod services;

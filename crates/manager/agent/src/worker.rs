@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -83,8 +84,7 @@ pub(crate) async fn run(config: DaemonConfig) -> Result<(), AgentError> {
     })?;
     let mut terminate = signal(SignalKind::terminate()).map_err(AgentError::invalid)?;
     let file = config.process_file(daemon::WORKER);
-    let process =
-        Process::running(nix::unistd::getpid().as_raw()).ok_or_else(|| AgentError::invalid("/proc is not mounted"))?;
+    let process = Process::current().ok_or_else(|| AgentError::invalid("/proc is not mounted"))?;
     process
         .write_pid_file(&file)
         .map_err(AgentError::file("write", &file))?;
@@ -221,12 +221,37 @@ impl Agent {
         // incarnations as lost.
         self.deliver_saved_replies().await?;
         tokio::join!(
+            self.upgrade_service(),
             self.heartbeat_loop(),
             self.connection_loop(),
             self.monitoring.collect_loop(self),
             self.monitoring.publish_loop(self)
         );
         Ok(())
+    }
+
+    async fn upgrade_service(&self) {
+        if let Err(error) = daemon::upgrade_service(&self.config).await {
+            tracing::warn!(%error, "failed to exempt the agent from needrestart; run `cfy-agent daemons create` as root");
+        }
+    }
+
+    /// Restarts an idle agent whose libraries an update has replaced. The packaged agent is static, and has none.
+    pub(crate) fn restart_after_update(&self) {
+        let is_idle = self.worker_permits.available_permits() == usize::from(self.config.settings.max_workers);
+        let Some(process) = Process::current().filter(|_| is_idle) else {
+            return;
+        };
+        // An upgrade or a new installation of the agent's own program includes the restart.
+        let is_library = |file: &PathBuf| !file.ends_with(conclave_agent_protocol::PROGRAM);
+        match process.replaced_files() {
+            Ok(files) if files.iter().any(is_library) => {
+                tracing::info!(?files, "an update has replaced the agent's libraries; restarting");
+                self.exit.send_modify(|exit| *exit = exit.or(Some(ExitReason::Restart)));
+            }
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, "failed to check the agent's libraries"),
+        }
     }
 
     async fn connection_loop(self: &Arc<Self>) {
