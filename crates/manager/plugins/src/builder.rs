@@ -34,6 +34,8 @@ const LIBRARY_WHEEL_PREFIX: &str = "cloudify_common-";
 const DESCRIBE_SCRIPT: &str = include_str!("python/describe_environment.py");
 const LINK_BASE_SCRIPT: &str = include_str!("python/link_base.py");
 const COPY_PACKAGES_SCRIPT: &str = include_str!("python/copy_packages.py");
+/// The file that [`LINK_BASE_SCRIPT`] writes among an environment's packages.
+pub(crate) const BASE_LINK_FILE: &str = "conclave-base.pth";
 
 /// The top directory in the archive of a manager's base packages.
 pub(crate) const PACKAGES_DIR: &str = "packages";
@@ -334,11 +336,12 @@ impl<'a> EnvironmentBuilder<'a> {
     }
 
     /// Installs the base packages from the included wheels, or else from the package index that this machine uses.
-    async fn install_base_packages(&mut self, wheels: Option<&Path>) -> Result<(), ProgramError> {
-        let with_packages = |options: &[&str]| {
-            let packages = BASE_PACKAGES.lines().filter(|line| !line.starts_with('#'));
-            options.iter().copied().chain(packages).map(str::to_owned).collect()
-        };
+    async fn install_base_packages(
+        &mut self,
+        requirements: &[&str],
+        wheels: Option<&Path>,
+    ) -> Result<(), ProgramError> {
+        let with_packages = |options: &[&str]| options.iter().chain(requirements).map(ToString::to_string).collect();
         if let Some(wheels) = wheels {
             let wheels = wheels.to_string_lossy();
             let offline = with_packages(&["--isolated", "--no-index", "--find-links", &wheels]);
@@ -350,13 +353,14 @@ impl<'a> EnvironmentBuilder<'a> {
         self.pip(with_packages(&["--retries=1"]), None).await
     }
 
-    /// Installs Cloudify's library with pip, or else copies it from a manager.
+    /// Installs some or all of the [`base_requirements`] with pip, or else copies a manager's base packages.
     pub(crate) async fn install_base(
         &mut self,
+        requirements: &[&str],
         wheels: Option<&Path>,
         package_source: &dyn PackageSource,
     ) -> Result<(), OperationError> {
-        if let Err(error) = self.install_base_packages(wheels).await {
+        if let Err(error) = self.install_base_packages(requirements, wheels).await {
             let failed = |advice: &str| recoverable(format!("failed to install Cloudify's library: {error}. {advice}"));
             match self.copy_base_from_manager(package_source).await {
                 Ok(true) => {
@@ -404,10 +408,14 @@ impl<'a> EnvironmentBuilder<'a> {
     }
 }
 
+pub(crate) fn base_requirements() -> Vec<&'static str> {
+    BASE_PACKAGES.lines().filter(|line| !line.starts_with('#')).collect()
+}
+
 /// Returns the packages that [`LINK_BASE_SCRIPT`] has appended to an environment that has no manifest.
 pub(crate) fn linked_base(dir: &Path) -> Option<PathBuf> {
     let versions = dir.join("lib").read_dir().ok()?.flatten();
-    let mut links = versions.map(|version| version.path().join("site-packages/conclave-base.pth"));
+    let mut links = versions.map(|version| version.path().join("site-packages").join(BASE_LINK_FILE));
     let link = links.find(|link| link.symlink_metadata().is_ok_and(|link| link.is_file()))?;
     let text = std::fs::read_to_string(link).ok()?;
     Some(text.split('\'').nth(1)?.into())

@@ -98,7 +98,8 @@ impl EnvironmentKey {
 
     fn link(&self) -> Vec<String> {
         match self {
-            // The suffix changes with the base packages. Existing environments keep using the earlier base.
+            // The suffix changes with the versions of the base packages. Existing environments keep using the earlier
+            // base. A package that is only added needs no new suffix, because every base gets it.
             Self::Base(version) => vec!["base".into(), format!("{version}-2")],
             Self::Uploaded {
                 tenant,

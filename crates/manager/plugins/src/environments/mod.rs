@@ -1,9 +1,10 @@
 //! Provides Python environments: resolves a plugin to its environment, and builds the environment once if it is
 //! missing.
 
+mod base_additions;
 mod validation;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +24,8 @@ use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
 use crate::builder::{
-    BaseEnvironment, BuiltEnvironment, EnvironmentBuilder, PACKAGES_DIR, SourceLocation, SourcePlugin, bundles_library,
-    describe, interpreter_for, non_recoverable, recoverable,
+    BaseEnvironment, BuiltEnvironment, EnvironmentBuilder, PACKAGES_DIR, SourceLocation, SourcePlugin,
+    base_requirements, bundles_library, describe, interpreter_for, non_recoverable, recoverable,
 };
 use crate::interpreter_selection::{DEFAULT_PYTHON_VERSION, Interpreter, Version};
 use crate::interpreters;
@@ -79,8 +80,18 @@ struct Inner {
     default_interpreter: Mutex<Option<(Interpreter, InterpreterStamp)>>,
     /// Cache of the descriptions of base environments, by their interpreters. The lock lets one caller run each.
     bases: tokio::sync::Mutex<HashMap<PathBuf, (BaseEnvironment, InterpreterStamp)>>,
+    /// The base environments that this process has checked for missing packages. The lock lets one caller add them.
+    checked_bases: tokio::sync::Mutex<HashSet<PathBuf>>,
     /// Cache of the upload that was selected for this machine from each list of candidates.
-    selected_uploads: Mutex<HashMap<Vec<Uuid>, Uuid>>,
+    selected_uploads: Mutex<HashMap<Vec<Uuid>, SelectedUpload>>,
+}
+
+/// A selection, which is valid until its interpreter is replaced or removed.
+#[derive(Clone)]
+struct SelectedUpload {
+    id: Uuid,
+    python: PathBuf,
+    stamp: InterpreterStamp,
 }
 
 /// The source from which an environment is built.
@@ -123,6 +134,7 @@ impl PluginEnvironments {
             validations: Mutex::default(),
             default_interpreter: Mutex::default(),
             bases: tokio::sync::Mutex::default(),
+            checked_bases: tokio::sync::Mutex::default(),
             selected_uploads: Mutex::default(),
         });
         let job = Job::new("old plugin environments")
@@ -352,22 +364,26 @@ impl Inner {
             return Ok(uploads.remove(0));
         }
         let ids: Vec<Uuid> = uploads.iter().map(|candidate| candidate.id).collect();
-        let known = self.lock(&self.selected_uploads).get(&ids).copied();
-        let id = match known {
-            Some(id) => id,
-            None => {
-                let available = interpreters::find(&self.options.interpreters, &self.query_runner().await?).await;
-                let first = uploads
-                    .iter()
-                    .find(|candidate| interpreter_for(candidate, &available).is_ok());
-                // If no upload is compatible, building the first one reports the reason.
-                let id = first.unwrap_or(&uploads[0]).id;
-                self.lock(&self.selected_uploads).insert(ids, id);
-                id
+        let known = self.lock(&self.selected_uploads).get(&ids).cloned();
+        if let Some(known) = known.filter(|known| known.stamp == InterpreterStamp::of(&known.python))
+            && let Some(index) = ids.iter().position(|id| *id == known.id)
+        {
+            return Ok(uploads.swap_remove(index));
+        }
+        let available = interpreters::find(&self.options.interpreters, &self.query_runner().await?).await;
+        for upload in &uploads {
+            if let Ok(interpreter) = interpreter_for(upload, &available) {
+                let selected = SelectedUpload {
+                    id: upload.id,
+                    stamp: InterpreterStamp::of(&interpreter.path),
+                    python: interpreter.path,
+                };
+                self.lock(&self.selected_uploads).insert(ids, selected);
+                return Ok(upload.clone());
             }
-        };
-        let found = uploads.into_iter().find(|candidate| candidate.id == id);
-        found.ok_or_else(|| recoverable("the uploaded plugins changed during the installation"))
+        }
+        // Building the first upload reports why it is not compatible.
+        Ok(uploads.swap_remove(0))
     }
 
     fn lock<'a, T>(&self, mutex: &'a Mutex<T>) -> parking_lot::MutexGuard<'a, T> {
@@ -516,7 +532,9 @@ impl Inner {
             BuildSource::Source(source) => environment_builder.install_source(source, packages).await?,
             BuildSource::Base => {
                 let wheels = self.options.wheels.as_deref();
-                environment_builder.install_base(wheels, packages).await?
+                environment_builder
+                    .install_base(&base_requirements(), wheels, packages)
+                    .await?
             }
         }
         let built = environment_builder

@@ -153,6 +153,7 @@ impl OperationServices for EventRecorder {
 struct Node {
     dir: tempfile::TempDir,
     tasks: Mutex<Tasks>,
+    interpreters: Vec<PathBuf>,
 }
 
 impl Node {
@@ -160,7 +161,11 @@ impl Node {
         let dir = tempfile::tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         let tasks = Mutex::new(Tasks::new("test"));
-        Self { dir, tasks }
+        Self {
+            dir,
+            tasks,
+            interpreters: Vec::new(),
+        }
     }
 
     fn start(&self, package_source: Arc<dyn PackageSource>, python: Option<PathBuf>) -> PluginEnvironments {
@@ -178,7 +183,7 @@ impl Node {
                 fixed_paths: None,
             })),
             python,
-            interpreters: Vec::new(),
+            interpreters: self.interpreters.clone(),
             wheels: Some(self.dir.path().join("wheels")),
             node_name: "node1".into(),
         };
@@ -395,7 +400,8 @@ fn node_with_included_wheels() -> (Node, Arc<MockPackageSource>) {
     let library = ("cloudify_common-7.0.5-py3-none-any.whl".to_owned(), zipped(&files));
     let names = ["setuptools", "virtualenv", "legacy_cgi", "async_timeout", "pyyaml"];
     let others = names.map(|name| wheel(name, "", &[]));
-    for (name, content) in others.into_iter().chain([library]) {
+    let imp = wheel("zombie_imp", "", &[("zombie_imp.py", "")]);
+    for (name, content) in others.into_iter().chain([library, imp]) {
         std::fs::write(wheels.join(name), content).unwrap();
     }
     let mut package_source = MockPackageSource::default();
@@ -467,4 +473,53 @@ async fn every_kind_of_damage_makes_an_environment_be_built_again() {
         python,
         "a valid environment of an earlier release is kept"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_existing_plugin_gets_a_package_that_its_base_lacks() {
+    let (node, package_source) = node_with_included_wheels();
+    let provide = async || {
+        let environments = node.start(package_source.clone(), None);
+        let provided = environments
+            .provide(&plugin_spec("bare"), &EventRecorder::default())
+            .await;
+        provided.unwrap().python
+    };
+    let python = provide().await;
+    let module = PathBuf::from(run_python(&python, "import zombie_imp; print(zombie_imp.__file__)"));
+    let packages = module.parent().unwrap();
+    // This leaves the base as a release without the package has built it.
+    let base = packages.ancestors().nth(3).unwrap();
+    let mut removal = Command::new("sh");
+    removal.args(["-c", "rm -r zombie_imp*"]).current_dir(packages);
+    assert!(removal.status().unwrap().success());
+    let version = Manifest::read(base).unwrap().unwrap().python;
+    let manifest = serde_json::to_vec(&Manifest::create(base, version, None).unwrap()).unwrap();
+    std::fs::write(base.join(crate::manifest::FILE), manifest).unwrap();
+
+    for _ in 0..2 {
+        assert_eq!(provide().await, python, "the plugin is not built again");
+        let found = run_python(&python, "import bare, zombie_imp; print(zombie_imp.__file__)");
+        assert_eq!(Path::new(&found), module);
+        assert!(!packages.join(crate::builder::BASE_LINK_FILE).exists());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_upload_is_selected_when_a_python_version_is_removed() {
+    let mut node = Node::new();
+    let python = node.dir.path().join("python3.99");
+    let script = format!("#!/bin/sh\necho '[3, 99, \"{}\"]'", std::env::consts::ARCH);
+    conclave_runtime::durable::write(&python, script.as_bytes(), 0o755).unwrap();
+    node.interpreters = vec![python.clone()];
+    let mut package_source = MockPackageSource::default();
+    let compiled = format!("both-1.0-cp399-cp399-linux_{}.whl", std::env::consts::ARCH);
+    package_source.upload("both", "py399", vec![(compiled, Vec::new())]);
+    package_source.upload("both", "py3", vec![wheel("both", "", &[])]);
+    let uploads = package_source.plugins.clone();
+    let environments = node.start(Arc::new(package_source), None);
+    let selected = async || environments.inner.select_upload(uploads.clone()).await.unwrap().id;
+    assert_eq!(selected().await, uploads[0].id);
+    std::fs::remove_file(python).unwrap();
+    assert_eq!(selected().await, uploads[1].id);
 }

@@ -98,6 +98,9 @@ impl Inner {
                 Some(_) => return Err(Damage::Interpreter(format!("it is now Python {version}")).into()),
                 None => check_installed_packages(&dir.join(format!("lib/python{version}/site-packages")))?,
             }
+            if self.store.base_containing(dir).is_some() {
+                self.add_missing_packages(dir).await;
+            }
         }
         let base_packages = match manifest {
             Some(manifest) => manifest.base_packages,
