@@ -191,8 +191,8 @@ impl ConsumerTask {
             Queue::LogsEvents => topology::LOGS_EVENTS_QUEUE.to_owned(),
             Queue::Replies => topology::REPLIES_QUEUE.to_owned(),
             Queue::Metrics(node) => {
-                // RabbitMQ 4.3 rejects shared queues that are not durable. A node of an earlier release declares such a
-                // queue without the suffix, and the broker would reject other flags under the same name.
+                // RabbitMQ 4.3 rejects shared queues that are not durable. A broker's older data can have such
+                // a queue without the suffix, and the broker would reject other flags under the same name.
                 let queue = format!("{}{node}.durable", topology::METRICS_PREFIX);
                 topology::declare_bound_queue(&session.channel, &queue, topology::durable(), topology::MONITORING, "#")
                     .await?;

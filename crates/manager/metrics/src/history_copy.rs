@@ -200,7 +200,7 @@ impl HistoryCopy {
             let inventory = metrics
                 .request_history::<Inventory>(&client, node, &HistoryRequest::Inventory)
                 .await;
-            // The status reports a node that is down, and one that runs version 0.4, which has no such route.
+            // The status reports a node that is down.
             if let Err(error) = &inventory {
                 tracing::info!(%error, node = %node.name, "failed to list a node's metric history");
             }

@@ -63,7 +63,7 @@ impl Batch {
     }
 }
 
-/// A shard that has been copied from one node. Version 0.5 reads and writes only the range.
+/// A shard that has been copied from one node. The progress file of version 0.5 has only the range.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct CopiedShard {
     #[serde(flatten)]

@@ -90,9 +90,9 @@ pub struct NodeView {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct InstanceView {
     pub id: String,
-    /// The lifecycle state. A manager of version 0.4 sends none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub state: Option<String>,
+    /// The lifecycle state.
+    #[serde(default)]
+    pub state: String,
     /// The version that was read. An update must specify it.
     pub version: i32,
     /// The instance's number within its node, starting at 1.

@@ -95,7 +95,7 @@ impl Workdirs {
             workdirs: self.clone(),
             session: self.open_deployment(&key)?.open_session(Some(lease.clone())),
             renewed: self.leases.hold(lease),
-            is_uninstall: task.directories.unwrap_or_default().is_uninstall,
+            is_uninstall: task.directories.is_uninstall,
         })
     }
 

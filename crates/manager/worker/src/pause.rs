@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use crate::client::{PING_INTERVAL, open};
 use crate::directory::WorkerDirectory;
-use crate::protocol::{Connection, FromManager, FromWorker, OpenRequest};
+use crate::protocol::{Connection, FromManager, FromWorker, OpenRequest, invalid};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -45,10 +45,10 @@ async fn pause(data_dir: &Path, deployment_number: i64) -> io::Result<Vec<Connec
             }
             opened => opened?,
         };
-        // A worker of version 0.3 rejects the request.
-        if let (FromWorker::Paused, _) = connection.reader.receive().await? {
-            connections.push(connection);
-        }
+        let (FromWorker::Paused, _) = connection.reader.receive().await? else {
+            return Err(invalid("the management worker sent an unexpected response"));
+        };
+        connections.push(connection);
     }
     Ok(connections)
 }

@@ -30,9 +30,9 @@ pub struct TaskInfo {
     pub deployment: String,
     /// Distinguishes the deployment from deleted ones with the same ID.
     pub deployment_number: i64,
-    /// Absent for an operation that version 0.3 started, which has no lease on its directories yet.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub directories: Option<DirectoryUse>,
+    /// A result that version 0.3 has left on disk lacks this field.
+    #[serde(default)]
+    pub directories: DirectoryUse,
 }
 
 /// The terms on which an operation uses its deployment's directories.
@@ -50,9 +50,9 @@ impl TaskInfo {
             tenant: context.tenant.clone().unwrap_or_default(),
             deployment: context.deployment_id.clone().unwrap_or_default(),
             deployment_number: context.deployment_number.unwrap_or_default(),
-            directories: Some(DirectoryUse {
+            directories: DirectoryUse {
                 is_uninstall: context.is_uninstall(),
-            }),
+            },
         }
     }
 }
@@ -194,7 +194,10 @@ mod tests {
             r#"{"Request":[7,{"Service":{"resource":["a.sh","Script"]}}]}"#,
             r#"{"Request":[8,{"Service":{"update":["a_1",2,{"b":1}]}}]}"#,
             r#"{"Finished":{"Succeeded":null}}"#,
-            r#"{"Tasks":[{"token":"t","tenant":"a","deployment":"d","deployment_number":3}]}"#,
+            concat!(
+                r#"{"Tasks":[{"token":"t","tenant":"a","deployment":"d","deployment_number":3,"#,
+                r#""directories":{"is_uninstall":false}}]}"#,
+            ),
             r#""Unknown""#,
         ]);
         assert_stable::<FromManager>(&[

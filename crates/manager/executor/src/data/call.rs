@@ -205,7 +205,7 @@ pub(super) fn instance_with_node(
         },
         instance: InstanceView {
             id: row.id.clone(),
-            state: Some(row.state.clone()),
+            state: row.state.clone(),
             version: row.version,
             index: row.index,
             host_id: row.host_id.clone(),

@@ -137,7 +137,7 @@ async fn respond(request: Request, call: &OperationCall, services: &dyn Operatio
         }
         Request::Read { instance } if is_subject(call, &instance) => {
             match services.instances(&[instance]).await.map(|mut found| found.pop()) {
-                Ok(Some(found)) if found.instance.state.is_some() => Response::Found(Box::new(found)),
+                Ok(Some(found)) => Response::Found(Box::new(found)),
                 _ => Response::Declined,
             }
         }

@@ -133,8 +133,6 @@ enum SupervisionEnd {
 
 impl Supervisor {
     fn new() -> io::Result<Self> {
-        // The launcher has done this, unless a manager of an earlier release has started this process.
-        let _already_leader = nix::unistd::setsid();
         nix::sys::prctl::set_child_subreaper(true)?;
         let mut mask = SigSet::from_iter(SHUTDOWN_SIGNALS);
         mask.add(Signal::SIGCHLD);

@@ -74,7 +74,7 @@ impl FileDelivery for WorkerFiles {
             let repository = repository.clone();
             run_blocking(move || repository.call::<bool>(Action::ReportSpaceWait { is_overdue }))
         };
-        let is_uninstall = task.directories.unwrap_or_default().is_uninstall;
+        let is_uninstall = task.directories.is_uninstall;
         let conclusion = conclude(commit, report_wait, outcome, is_uninstall, services).await;
         if conclusion.remaining.is_none() {
             return;

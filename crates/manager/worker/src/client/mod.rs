@@ -243,7 +243,7 @@ impl ManagementWorker {
     async fn handshake(&self, mut lifeline: Connection) -> io::Result<Instance> {
         let incarnation = Uuid::new_v4();
         let bootstrap = Bootstrap {
-            incarnation: Some(incarnation.to_string()),
+            incarnation: incarnation.to_string(),
             config: &self.options.config,
             secret: self.options.secret.clone(),
             cluster: self.cluster(),

@@ -85,9 +85,8 @@ pub(crate) struct Bootstrap<C> {
     pub(crate) config: C,
     pub(crate) secret: Credential,
     pub(crate) cluster: ClusterEndpoints,
-    /// See [`crate::ManagementWorker::incarnation`]. A manager of version 0.4 sends none.
-    #[serde(default)]
-    pub(crate) incarnation: Option<String>,
+    /// See [`crate::ManagementWorker::incarnation`].
+    pub(crate) incarnation: String,
 }
 
 /// The response to [`Bootstrap`]: the worker's directory, or the reason why it cannot start.
@@ -171,7 +170,7 @@ pub async fn run<C: DeserializeOwned, E: Display>(setup: impl FnOnce(C) -> Resul
     tokio::select! {
         _ = terminate.recv() => tracing::info!("the management worker received SIGTERM; stopping its operations"),
         _ = hangup.recv() => tracing::info!("the management worker received SIGHUP; stopping its operations"),
-        () = worker.finished(&mut reader, bootstrap.incarnation.as_deref()) => {}
+        () = worker.finished(&mut reader, &bootstrap.incarnation) => {}
         never = worker.report_deadlines() => match never {},
         () = worker.renew_leases() => {
             tracing::warn!("the management worker's directory was deleted; stopping its operations");
@@ -252,7 +251,7 @@ impl Worker {
     }
 
     /// Resolves when the manager has exited and no work remains.
-    async fn finished(&self, manager: &mut Reader, incarnation: Option<&str>) {
+    async fn finished(&self, manager: &mut Reader, incarnation: &str) {
         // A manager that stops normally sends a message first, and releases its own leases.
         let mut is_killed = true;
         while manager.receive::<()>().await.is_ok() {
@@ -266,7 +265,7 @@ impl Worker {
             );
         }
         let has_other_managers = self.managers.access.hosts().len() > 1;
-        if let Some(incarnation) = incarnation.filter(|_| is_killed && has_other_managers) {
+        if is_killed && has_other_managers {
             self.report_manager_exit(incarnation).await;
         }
         self.idle().await;

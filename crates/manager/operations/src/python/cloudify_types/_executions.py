@@ -41,7 +41,7 @@ def wait_for(manager: Manager, execution: Json, timeout: float, since: float) ->
         if remaining <= 0:
             raise ExecutionTimeout(f"{describe(execution)} has not ended within {timeout} seconds; it continues")
         if ctx.task_name.startswith("cloudify_types."):
-            # The manager reads the cause. A manager of version 0.4 reads the message instead.
+            # The manager reads the cause.
             cause = {"type": "AwaitedExecution", "message": execution["id"]}
             raise OperationRetry(f"Waiting for execution {execution['id']}", retry_after=remaining, causes=[cause])
         # The operation of another plugin has called this function, and may not be safe to repeat.

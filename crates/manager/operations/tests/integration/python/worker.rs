@@ -95,7 +95,7 @@ async fn the_worker_serves_the_logs_and_the_instance_of_a_python_operation() {
         },
         instance: InstanceView {
             id: "web_1".into(),
-            state: Some("creating".into()),
+            state: "creating".into(),
             ..InstanceView::default()
         },
     };
