@@ -55,8 +55,6 @@ class Cluster:
         self.recovery_points: set[datetime] = set()
         # A command has told the operator to reinstall agents.
         self.has_stranded_agents = False
-        # The program is version 0.5, which lacks some commands.
-        self.is_previous_release = False
         self._members: list[Node] = []
         self._report = report
         self._health = health
@@ -86,7 +84,6 @@ class Cluster:
         first = self.machines[0]
         first.wipe()
         self.api.password = self.require(first, "cluster init")["admin"]["password"]
-        self.is_previous_release = "--replace" not in self.query(first, "cluster join --help").output
         self.members = [first]
         first.start()
         self.wait_until_serving(first)
@@ -159,7 +156,6 @@ class Cluster:
                     arguments,
                     machine.name,
                     error,
-                    self.is_previous_release,
                     self._new_members(),
                     self.has_stranded_agents,
                     has_unstarted_member=bool(self.unstarted),

@@ -66,7 +66,7 @@ def make_healthy(cluster: Cluster) -> None:
 def replace_lost_machine(cluster: Cluster, node: Node, uses_one_command: bool) -> None:
     peer = random.choice([member for member in cluster.running_members() if not member.is_lost])
     try:
-        if uses_one_command and not cluster.is_previous_release and not cluster.has_stranded_agents:
+        if uses_one_command and not cluster.has_stranded_agents:
             members.replace(cluster, node, peer)
             return
         members.remove(cluster, node, peer)

@@ -18,7 +18,6 @@ class Refusal:
     # The machine on which the command ran.
     machine: str
     error: str
-    is_previous_release: bool = False
     # The members that may have been unable to copy the metric history since they joined.
     new_members: frozenset[str] = frozenset()
     # An earlier step has left the agents without a known address, and the operator has not reinstalled them yet.
@@ -87,12 +86,6 @@ RESTARTS = "cluster restart|database upgrade"
 ROTATIONS = "cluster certificates (rotate|replace-authority)"
 
 REASONS = [
-    Reason(
-        "the previous release lacks this command",
-        "",
-        lambda refusal, _: refusal.is_previous_release,
-        "unrecognized subcommand|unexpected argument",
-    ),
     Reason("no majority with the data is connected", "", lambda _, situation: situation.has_outage),
     Reason("its node has failed", "", lambda refusal, situation: refusal.machine in situation.failed),
     Reason(
