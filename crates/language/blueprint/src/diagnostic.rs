@@ -65,6 +65,8 @@ const MAX_ERRORS: usize = 200;
 pub(crate) struct Source {
     pub(crate) name: String,
     pub(crate) text: SharedStr,
+    /// See [`crate::Resolver::is_own_file`].
+    is_own: bool,
 }
 
 /// Collects errors while a blueprint is parsed.
@@ -134,11 +136,12 @@ fn rank(stage: Stage, error: &BlueprintError) -> Rank {
 impl ErrorReport {
     /// Registers a file and returns the number that its source positions carry. Returns `None` if there are too many
     /// files.
-    pub(crate) fn add_source(&mut self, name: &str, text: SharedStr) -> Option<u16> {
+    pub(crate) fn add_source(&mut self, name: &str, text: SharedStr, is_own: bool) -> Option<u16> {
         let number = u16::try_from(self.sources.len()).ok()?;
         self.sources.push(Source {
             name: name.to_owned(),
             text,
+            is_own,
         });
         Some(number)
     }
@@ -229,23 +232,24 @@ impl ErrorReport {
             .collect()
     }
 
-    /// Returns a diagnostic for each key that is defined twice in one mapping. The language uses the later definition,
+    pub(crate) fn is_in_own_file(&self, position: SourcePosition) -> bool {
+        let source = self.sources.get(usize::from(position.source));
+        source.is_some_and(|source| source.is_own)
+    }
+
+    /// Returns an error for each key that is defined twice in one mapping. The language uses the later definition,
     /// but a duplicate is almost always a mistake.
-    pub(crate) fn duplicate_keys(&self) -> Vec<Diagnostic> {
-        let found = self.sources.iter().zip(0..).flat_map(|(source, number)| {
-            let repeated = conclave_yaml::duplicate_keys(&source.text, number, &conclave_yaml::Limits::default());
-            repeated.into_iter().map(|repeated| {
+    pub(crate) fn duplicate_keys(&self) -> Vec<(BlueprintError, SourcePosition)> {
+        let mut errors = Vec::new();
+        for (source, number) in self.sources.iter().zip(0..) {
+            for repeated in conclave_yaml::duplicate_keys(&source.text, number, &conclave_yaml::Limits::default()) {
                 let key = repeated.key;
                 let line = repeated.first.line;
                 let message = format!("'{key}' is defined twice: this definition replaces the one in line {line}");
-                (
-                    BlueprintError::new(ErrorClass::Format, message, ""),
-                    repeated.duplicate,
-                    None,
-                )
-            })
-        });
-        self.warnings(found)
+                errors.push((BlueprintError::new(ErrorClass::Format, message, ""), repeated.duplicate));
+            }
+        }
+        errors
     }
 
     /// Removes all errors from the report and returns them in reporting order.
@@ -339,7 +343,7 @@ mod tests {
     #[test]
     fn duplicate_error_is_reported_once_with_its_source_line() {
         let mut report = ErrorReport::default();
-        let number = report.add_source("a.yaml", "x: 1\ny: 2\n".into()).unwrap();
+        let number = report.add_source("a.yaml", "x: 1\ny: 2\n".into(), true).unwrap();
         let position = SourcePosition {
             source: number,
             line: 2,

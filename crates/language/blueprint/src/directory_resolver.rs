@@ -239,6 +239,18 @@ impl Resolver for DirectoryResolver {
             .find_map(|blueprints| self.location_if_exists(&blueprints.join(id).join("blueprint.yaml")))
     }
 
+    fn is_own_file(&self, location: &str) -> bool {
+        let (Ok(file), Ok(root)) = (Path::new(location).canonicalize(), self.root.canonicalize()) else {
+            return false;
+        };
+        let resource_dirs = self
+            .resources
+            .iter()
+            .filter_map(|resources| resources.dir.canonicalize().ok());
+        let mut other_dirs = resource_dirs.filter(|dir| !root.starts_with(dir));
+        file.starts_with(&root) && !other_dirs.any(|dir| file.starts_with(dir))
+    }
+
     fn display_name(&self, location: &str) -> String {
         if let Some(name) = location.strip_prefix(BUILTIN_PREFIX) {
             return name.to_owned();

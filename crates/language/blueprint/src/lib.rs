@@ -24,6 +24,7 @@ mod parse_budget;
 mod pattern;
 pub mod plan;
 mod primitive;
+mod replaced_relationships;
 mod resolver;
 pub mod schema;
 mod shape;

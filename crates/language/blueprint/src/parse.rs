@@ -9,6 +9,7 @@ use crate::document::{ImportBudget, LoadedBlueprint, Loader};
 use crate::misspelled_calls::find_misspelled_calls;
 use crate::parse_budget::ParseBudget;
 use crate::plan::Plan;
+use crate::replaced_relationships::find_replaced_relationships;
 use crate::resolver::{Import, Resolver};
 use crate::{BlueprintError, ErrorClass};
 
@@ -49,37 +50,50 @@ pub fn parse_with(main: &str, resolver: &dyn Resolver, options: &ParseOptions) -
 /// The result of validating a blueprint, for its author.
 #[derive(Debug)]
 pub struct Validation {
-    /// The result of [`parse`], except that duplicate keys are errors here.
+    /// The result of [`parse`], except that the blueprint's own files must not lose a definition to a later one: a
+    /// duplicate key, or a relationship with operations.
     pub plan: Result<Plan, Diagnostics>,
-    /// Constructs that are valid but probably unintended, such as a misspelled function name.
+    /// Constructs that are valid but probably unintended, such as a misspelled function name, and the lost
+    /// definitions in files that the author cannot correct.
     pub warnings: Vec<Diagnostic>,
 }
 
 /// Parses a blueprint and also checks it for likely mistakes.
 pub fn validate(main: &str, resolver: &dyn Resolver) -> Validation {
     let (plan, loaded, report) = read(main, resolver, &ParseOptions::default());
-    let warnings = loaded.map_or_else(Vec::new, |loaded| {
-        report.warnings(find_misspelled_calls(&loaded.document).into_iter().map(|call| {
+    let mut lost_definitions = report.duplicate_keys();
+    let mut warnings = Vec::new();
+    if let Some(loaded) = &loaded {
+        for call in find_misspelled_calls(&loaded.document) {
             let message = format!(
                 "'{}' is not a known function, so it is treated as a plain value",
                 call.name
             );
-            (
-                BlueprintError::new(ErrorClass::Format, message, ""),
-                call.position,
-                Some(call.suggestion),
-            )
-        }))
-    });
-    let duplicates = report.duplicate_keys();
+            let warning = BlueprintError::new(ErrorClass::Format, message, "");
+            warnings.push((warning, call.position, Some(call.suggestion)));
+        }
+        if let Ok(plan) = &plan {
+            lost_definitions.extend(find_replaced_relationships(plan, &loaded.document));
+        }
+    }
+    let mut mistakes = Vec::new();
+    for (error, position) in lost_definitions {
+        if report.is_in_own_file(position) {
+            mistakes.push((error, position, None));
+        } else {
+            warnings.push((error, position, None));
+        }
+    }
+    let mistakes = report.warnings(mistakes);
     let plan = match plan {
-        Ok(_) if !duplicates.is_empty() => Err(Diagnostics(duplicates)),
+        Ok(_) if !mistakes.is_empty() => Err(Diagnostics(mistakes)),
         Err(Diagnostics(mut errors)) => {
-            errors.extend(duplicates);
+            errors.extend(mistakes);
             Err(Diagnostics(errors))
         }
         plan => plan,
     };
+    let warnings = report.warnings(warnings);
     Validation { plan, warnings }
 }
 
@@ -176,6 +190,26 @@ mod tests {
         let error = errors.first();
         assert_eq!((errors.0.len(), error.line, error.column), (1, 6, 3), "{errors}");
         assert!(error.message.contains("line 4"), "{errors}");
+    }
+
+    #[test]
+    fn duplicate_key_is_an_error_only_in_the_blueprints_own_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let resources = dir.path().join("resources");
+        std::fs::create_dir(&resources).unwrap();
+        let text = "tosca_definitions_version: cloudify_dsl_1_3\nimports: [plugin.yaml]\n\
+                    node_templates: {a: {type: t}}\n";
+        let imported = "node_types: {t: {}, t: {}}\n";
+        std::fs::write(dir.path().join("blueprint.yaml"), text).unwrap();
+        std::fs::write(resources.join("plugin.yaml"), imported).unwrap();
+        let resolver = DirectoryResolver::new(dir.path()).with_resources(&resources);
+        let validation = validate("blueprint.yaml", &resolver);
+        assert!(validation.plan.is_ok(), "{validation:?}");
+        assert!(validation.warnings[0].message.contains("'t' is defined twice"));
+
+        std::fs::write(dir.path().join("plugin.yaml"), imported).unwrap();
+        let errors = validate("blueprint.yaml", &resolver).plan.unwrap_err();
+        assert_eq!(errors.first().file, "plugin.yaml");
     }
 
     #[test]

@@ -96,6 +96,12 @@ pub trait Resolver {
         None
     }
 
+    /// Returns whether a file belongs to the blueprint itself. Its author cannot correct the other files, such as those
+    /// of plugins, URLs and other blueprints.
+    fn is_own_file(&self, _location: &str) -> bool {
+        true
+    }
+
     /// Returns the name of a location for use in messages.
     fn display_name(&self, location: &str) -> String {
         location.to_owned()

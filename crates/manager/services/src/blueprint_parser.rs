@@ -22,28 +22,33 @@ use crate::{Error, Result, Services, Session};
 pub(crate) const INVALID_PREFIX: &str = "Invalid blueprint - ";
 const MAX_IMPORTED_BYTES: u64 = 64 << 20;
 
-/// Whether a missing plugin is uploaded from the operator's catalog.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Catalog {
-    Use,
-    Ignore,
+pub(crate) enum ParsePurpose {
+    /// A missing plugin is uploaded from the operator's catalog.
+    Upload,
+    /// The preview of a component's blueprint, which changes nothing.
+    Preview,
 }
 
 impl Session {
     /// Returns the plan of the blueprint in `root`. The files that it imports by URL are added to that directory.
-    pub(crate) async fn parse_directory(&self, root: &Path, main: &str, catalog: Catalog) -> Result<Value> {
+    pub(crate) async fn parse_directory(&self, root: &Path, main: &str, purpose: ParsePurpose) -> Result<Value> {
         let reader = self.reader()?;
         let mut plugins = MissingPlugins::default();
         let urls = MissingUrls::default();
+        let is_upload = purpose == ParsePurpose::Upload;
+        // An execution uploads a component's blueprint for a parent that is already stored, and must keep working.
+        let is_strict = is_upload && self.principal.execution.is_none();
         loop {
-            let source = BlueprintSource::Upload { main: main.to_owned() };
+            let main = main.to_owned();
+            let source = BlueprintSource::Upload { main, is_strict };
             let parsed = self
                 .run_parser(&reader, root, source, plugins.clone(), urls.clone())
                 .await?;
             let is_plugin_missing = !plugins.is_empty();
             let has_more_imports = parsed.is_err()
                 && (self.download_imports(&urls, root).await?
-                    || catalog == Catalog::Use && Box::pin(self.consult_catalog(&mut plugins)).await?);
+                    || is_upload && Box::pin(self.consult_catalog(&mut plugins)).await?);
             if !has_more_imports {
                 return parsed.map_err(|error| Error {
                     is_plugin_missing,

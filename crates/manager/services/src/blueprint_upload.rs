@@ -13,7 +13,7 @@ use conclave_types::ExecutionId;
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::blueprint_parser::{Catalog, INVALID_PREFIX, unpack_blueprint};
+use crate::blueprint_parser::{INVALID_PREFIX, ParsePurpose, unpack_blueprint};
 use crate::labels::Labels;
 use crate::staging::{StagedFiles, already_exists_error};
 use crate::{Error, Result, Session, on_blocking_pool};
@@ -145,7 +145,7 @@ impl Session {
         let archive = archive.to_owned();
         let dir = work_dir.path().join("unpacked");
         let (kind, root) = unpack_blueprint(&reader.tenant, archive, dir).await?;
-        let parsed = Box::pin(self.parse_directory(&root, &main_file_name, Catalog::Use)).await;
+        let parsed = Box::pin(self.parse_directory(&root, &main_file_name, ParsePurpose::Upload)).await;
         let metadata: PlanMetadata = parsed.as_ref().map(stored::read).unwrap_or_default();
         let (plan, unpacked) = match parsed {
             Ok(plan) => {

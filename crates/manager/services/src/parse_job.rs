@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conclave_blueprint::{BlueprintError, MemoryBudget, Plan, Resolver, parse};
+use conclave_blueprint::{BlueprintError, MemoryBudget, Plan, Resolver, parse, validate};
 use conclave_model::{ErrorCode, TenantName};
 use conclave_runtime::isolation::{Job, JobLimits, Parent};
 use conclave_store::{StoreError, StoredBlueprint};
@@ -19,7 +19,12 @@ use crate::{Error, Result};
 #[derive(Serialize, Deserialize)]
 pub(crate) enum BlueprintSource {
     /// The files in the job's root.
-    Upload { main: String },
+    Upload {
+        main: String,
+        /// Whether the mistakes that `conclave blueprint validate` rejects are errors.
+        #[serde(default)]
+        is_strict: bool,
+    },
     /// A stored blueprint, with additional version constraints by package name.
     Stored {
         id: String,
@@ -93,7 +98,7 @@ impl Job for ParseJob {
         let resolver = ManagerResolver::new(&self.root, parent, self.blueprints, &self.tenant);
         let resolver = resolver.with_plugins(self.plugins);
         match self.source {
-            BlueprintSource::Upload { main } => parse_files(&self.root, &main, &resolver),
+            BlueprintSource::Upload { main, is_strict } => parse_files(&self.root, &main, is_strict, &resolver),
             BlueprintSource::Stored { id, constraints } => parse_stored(&id, &resolver.with_constraints(constraints)),
         }
     }
@@ -119,14 +124,19 @@ fn stored_form(plan: &Plan) -> Result<Value, BlueprintError> {
 }
 
 /// Parses a blueprint and validates its policies.
-fn parse_files(root: &Path, main: &str, resolver: &impl Resolver) -> Result<Value> {
+fn parse_files(root: &Path, main: &str, is_strict: bool, resolver: &impl Resolver) -> Result<Value> {
     if !root.join(main).is_file() {
         return Err(invalid_blueprint(
             format!("the archive has no {main}; {}", describe_yaml_files(root)),
             None,
         ));
     }
-    let plan = parse(main, resolver).map_err(|mut errors| {
+    let parsed = if is_strict {
+        validate(main, resolver).plan
+    } else {
+        parse(main, resolver)
+    };
+    let plan = parsed.map_err(|mut errors| {
         mask_credentials(&mut errors.0);
         invalid_blueprint(errors.to_string(), Some(diagnostics_json(&errors.0, resolver)))
     })?;

@@ -291,6 +291,10 @@ impl<T: ImportSource> Resolver for ManagerResolver<T> {
         Some(format!("{STORED_PREFIX}{main}"))
     }
 
+    fn is_own_file(&self, location: &str) -> bool {
+        !location.starts_with(STORED_PREFIX) && !location.starts_with(URL_PREFIX) && self.upload.is_own_file(location)
+    }
+
     fn display_name(&self, location: &str) -> String {
         if let Some(import) = UrlImport::from_location(location) {
             return SecretUrl::from(import.url).origin_and_path();

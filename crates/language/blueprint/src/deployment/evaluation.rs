@@ -73,12 +73,33 @@ pub(super) fn evaluate(plan: &Plan, inputs: Map, runtime_only: bool) -> Result<P
         Some("properties"),
     )?;
     evaluation.section(&mut result.capabilities, section("capabilities"), "capabilities", None)?;
-    evaluation.section(&mut result.labels, section("labels"), "labels", None)?;
-    let location = ValuePath::Root(&["deployment_settings"]);
-    let settings = &mut result.deployment_settings;
-    evaluation.map(settings, section("deployment_settings"), PlanContext::Global, &location)?;
+    evaluation.settings(&mut result.labels, &mut result.deployment_settings)?;
     result.inputs = evaluation.evaluator.into_inputs();
     Ok(result)
+}
+
+/// The sections of a plan that a manager applies to a deployment instead of storing them with it.
+#[derive(Debug, Clone, PartialEq)]
+pub struct PlanSettings {
+    pub labels: Map,
+    pub deployment_settings: Map,
+}
+
+/// Returns the labels and settings that a deployment plan with these resolved inputs has, without creating that plan.
+///
+/// # Errors
+/// If a function cannot be evaluated.
+pub fn evaluate_settings(plan: &Plan, inputs: Map, runtime_only: bool) -> Result<PlanSettings, BlueprintError> {
+    let mut settings = PlanSettings {
+        labels: plan.labels.clone(),
+        deployment_settings: plan.deployment_settings.clone(),
+    };
+    let mut evaluation = Evaluation {
+        evaluator: PlanEvaluator::new(&plan.nodes, inputs, runtime_only),
+        call_free: CallFreeCache::default(),
+    };
+    evaluation.settings(&mut settings.labels, &mut settings.deployment_settings)?;
+    Ok(settings)
 }
 
 struct Evaluation<'p> {
@@ -87,6 +108,13 @@ struct Evaluation<'p> {
 }
 
 impl Evaluation<'_> {
+    fn settings(&mut self, labels: &mut Map, deployment_settings: &mut Map) -> Result<(), BlueprintError> {
+        self.section(labels, Scope::Section("labels"), "labels", None)?;
+        let scope = Scope::Section("deployment_settings");
+        let location = ValuePath::Root(&["deployment_settings"]);
+        self.map(deployment_settings, scope, PlanContext::Global, &location)
+    }
+
     /// Evaluates the values of a mapping.
     fn map(
         &mut self,

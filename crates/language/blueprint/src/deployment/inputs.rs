@@ -3,14 +3,15 @@
 use super::DeploymentRequest;
 use super::constraints::{EntitySearch, check_value};
 use crate::functions::python_literal;
-use crate::schema::{DataTypes, complete};
+use crate::schema::{DataTypes, complete, matches_primitive_type};
 use crate::{BlueprintError, ErrorClass, Map, MemoryBudget, Plan, Text, Value};
 
 /// The error code for an input that violates its type.
 const VIOLATES_TYPE: i32 = 214;
 
 /// Returns a value for every declared input. It uses the provided value, then the default, then the defaults of the
-/// data type, and finally null if the input is optional.
+/// data type, and finally null if the input is optional. An optional input that is null is blank: neither its type nor
+/// its constraints apply.
 ///
 /// # Errors
 /// If inputs are missing, undeclared or of the wrong type, or violate their constraints.
@@ -33,12 +34,13 @@ pub(super) fn resolve_inputs(
             .get(name)
             .or_else(|| schema.get("default").filter(|default| !default.is_null()));
         let value = match provided {
+            Some(Value::Null) if is_optional(schema) => continue,
             Some(value) => value.clone(),
             None => {
                 let by_type = complete(&Value::from(Map::new()), type_name, &types, &path).ok();
                 match by_type.filter(Value::is_truthy) {
                     Some(value) => value,
-                    None if schema.get("required").is_none_or(Value::is_truthy) => {
+                    None if !is_optional(schema) => {
                         missing.push(name);
                         continue;
                     }
@@ -66,6 +68,33 @@ pub(super) fn resolve_inputs(
     }
     reject_missing_and_unknown(plan, &missing, &values)?;
     Ok(values)
+}
+
+fn is_optional(schema: &Map) -> bool {
+    schema.get("required").is_some_and(|required| !required.is_truthy())
+}
+
+/// Returns whether an input with this schema may have the value null.
+pub fn accepts_null(schema: &Map) -> bool {
+    if is_optional(schema) {
+        return true;
+    }
+    let type_name = schema.get("type").and_then(Value::as_str);
+    let matches_type = type_name.is_none_or(|type_name| matches_primitive_type(type_name, &Value::Null));
+    matches_type && check_value("", schema, &Value::Null, None).is_ok()
+}
+
+/// Returns the stored inputs that a deployment keeps in an update to `plan`. It loses the inputs that `plan` does not
+/// declare. A blank input that `plan` no longer allows to be blank counts as not given, so it gets its default.
+pub fn kept_inputs(plan: &Plan, stored: &Map) -> Map {
+    let mut kept = Map::new();
+    for (name, value) in stored.iter() {
+        let Some(schema) = plan.inputs.get(name) else { continue };
+        if !value.is_null() || schema.as_map().is_none_or(accepts_null) {
+            kept.insert(name.clone(), value.clone());
+        }
+    }
+    kept
 }
 
 fn reject_missing_and_unknown(plan: &Plan, missing: &[&Text], values: &Map) -> Result<(), BlueprintError> {
@@ -154,7 +183,78 @@ fn strip_underscores(text: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    fn map(object: serde_json::Value) -> Map {
+        Value::from(object).as_map().unwrap().clone()
+    }
+
+    fn plan_with_input(schema: serde_json::Value) -> Plan {
+        Plan {
+            inputs: map(json!({"x": schema})),
+            data_types: map(json!({"Database": {"properties": {"host": {"type": "string"}}}})),
+            ..Plan::default()
+        }
+    }
+
+    fn resolve(plan: &Plan, inputs: Map) -> Result<Map, BlueprintError> {
+        let request = DeploymentRequest {
+            inputs,
+            ..DeploymentRequest::default()
+        };
+        resolve_inputs(plan, &request, None)
+    }
+
+    #[test]
+    fn a_blank_optional_input_is_accepted_again_for_every_type_and_constraint() {
+        let types = crate::primitive::primitive_types().chain(["Database"]);
+        let mut schemas = Vec::from_iter(types.map(|name| json!({"type": name})));
+        schemas.push(json!({"type": "list", "item_type": "integer"}));
+        for constraint in [
+            json!({"in_range": [1, 2]}),
+            json!({"valid_values": ["a"]}),
+            json!({"min_length": 1}),
+            json!({"pattern": "a"}),
+        ] {
+            schemas.push(json!({"constraints": [constraint]}));
+        }
+        for mut schema in schemas {
+            schema["required"] = json!(false);
+            let plan = plan_with_input(schema.clone());
+            let stored = resolve(&plan, Map::new()).unwrap();
+            assert_eq!(stored, map(json!({"x": null})), "{schema}");
+            assert_eq!(resolve(&plan, kept_inputs(&plan, &stored)).unwrap(), stored, "{schema}");
+        }
+    }
+
+    #[test]
+    fn null_clears_only_an_optional_input() {
+        let blank = map(json!({"x": null}));
+        let optional = plan_with_input(json!({"type": "integer", "required": false, "default": 1}));
+        assert_eq!(resolve(&optional, blank.clone()).unwrap(), blank);
+        assert!(resolve(&optional, map(json!({"x": "text"}))).is_err());
+        let required = plan_with_input(json!({"type": "integer", "default": 1}));
+        assert!(resolve(&required, blank).is_err());
+    }
+
+    #[test]
+    fn a_blank_input_gets_its_default_if_the_new_blueprint_rejects_null() {
+        let stored = map(json!({"x": null, "undeclared": 1}));
+        for (schema, expected) in [
+            (json!({"type": "integer", "default": 1}), json!(1)),
+            (
+                json!({"default": "a", "constraints": [{"valid_values": ["a"]}]}),
+                json!("a"),
+            ),
+            (json!({"default": "a"}), json!(null)),
+        ] {
+            let plan = plan_with_input(schema);
+            let resolved = resolve(&plan, kept_inputs(&plan, &stored)).unwrap();
+            assert_eq!(resolved, map(json!({"x": expected})));
+        }
+    }
 
     #[test]
     fn strings_are_coerced_to_the_input_type() {

@@ -14,6 +14,8 @@ use crate::{BlueprintError, Map, MemoryBudget, Plan, Text, Value};
 
 pub use constraints::{EntitySearch, check_value};
 pub use dependencies::Dependency;
+pub use evaluation::{PlanSettings, evaluate_settings};
+pub use inputs::{accepts_null, kept_inputs};
 
 /// The memory of a stored reference to another deployment.
 const DEPENDENCY_BYTES: usize = 1024;

@@ -119,7 +119,8 @@ impl Loader<'_> {
         let source = if is_over_limit {
             None
         } else {
-            self.report.add_source(&name, text.as_str().into())
+            let is_own = self.resolver.is_own_file(location);
+            self.report.add_source(&name, text.as_str().into(), is_own)
         };
         let Some(source) = source else {
             let message = format!("more than {MAX_FILES} files or {MAX_TOTAL_BYTES} bytes are imported");
