@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    BlueprintId, DependencyId, DeploymentId, ExecutionId, JsonObject, ModificationId, NodeInstanceId, Ownership, Time,
-    UpdateId,
+    BlueprintId, DependencyId, DeploymentId, ExecutionId, JsonObject, Label, ModificationId, NodeInstanceId, Ownership,
+    Time, UpdateId,
 };
 
 string_enum! {
@@ -45,6 +45,9 @@ pub struct DeploymentUpdate {
     pub schedules_to_create: Value,
     pub schedules_to_delete: Value,
     pub labels_to_create: Value,
+    /// The labels that only the previous version declares. Lists omit this field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub labels_to_delete: Vec<Label>,
     /// What the update does to instances, also to those of components. Only the response that starts or previews it
     /// has this field and the next two.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

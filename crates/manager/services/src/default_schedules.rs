@@ -2,28 +2,22 @@
 
 use conclave_executor::UpdateDeploymentRequest;
 use conclave_model::stored::{DeclaredSettings, PlanMetadata};
-use conclave_model::{BlueprintId, Deployment, ErrorCode, JsonObject, Schedule, ScheduleId, TenantName};
+use conclave_model::{Deployment, ErrorCode, Schedule, ScheduleId};
 use conclave_runtime::clock;
 use conclave_schedules::Rule;
 use conclave_store::{ListQuery, ScheduleSpec, TenantScope};
 use serde_json::{Value, json};
 
-use crate::deployment_factory::read_section;
 use crate::schedule_spec::parse_default_schedules;
-use crate::{Error, Result, Services, Session};
+use crate::{Error, Result, Session};
 
-async fn declared_schedules(service: &Services, tenant: &TenantName, blueprint: &BlueprintId) -> Result<JsonObject> {
-    let plan = service.plan(tenant, blueprint).await?;
-    let settings: DeclaredSettings = read_section(&plan.deployment_settings);
-    Ok(settings.default_schedules)
-}
-
-/// Returns the rows of the schedules to create and the IDs of the schedules to delete. A schedule that both blueprints
-/// declare identically is left as it is, including any changes made by users.
+/// Returns the rows of the schedules to create and the IDs of the schedules to delete. A schedule that both versions
+/// declare identically, with their inputs substituted, is left as it is, including any changes made by users.
 pub(crate) async fn changes(
     service: &Session,
     request: &UpdateDeploymentRequest,
     deployment: &Deployment,
+    old_settings: &DeclaredSettings,
     plan: &PlanMetadata,
 ) -> Result<(Vec<Value>, Vec<String>)> {
     let tenant = &request.reader.tenant;
@@ -32,11 +26,11 @@ pub(crate) async fn changes(
         .blueprint_id
         .as_ref()
         .unwrap_or(&deployment.blueprint_id);
-    if *blueprint == deployment.blueprint_id {
+    let old = &old_settings.default_schedules;
+    let new = &plan.deployment_settings.default_schedules;
+    if old == new {
         return Ok(Default::default());
     }
-    let old = declared_schedules(service, tenant, &deployment.blueprint_id).await?;
-    let new = declared_schedules(service, tenant, blueprint).await?;
     let has_workflow = |name: &str| plan.workflows.contains_key(name);
     let is_changed = |id: &str| old.get(id) != new.get(id);
     let mut created = parse_default_schedules(&plan.deployment_settings, has_workflow, clock::now())?;

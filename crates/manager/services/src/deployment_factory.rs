@@ -245,7 +245,7 @@ impl DeploymentFactory {
             "labels": section(&planned.plan.labels),
             "display_name": settings.display_name,
         });
-        let declared = evaluate_at_creation(service, reader, &info, declared).await?;
+        let declared = evaluate_public_fields(service, reader, &info, declared).await?;
         let declared: EvaluatedFields = stored::read(&declared);
         let labels = requested_labels.with_declared(&declared.labels)?;
         service.check_parents(&labels).await?;
@@ -298,9 +298,9 @@ fn default_groups(settings: &DeclaredSettings) -> Result<Vec<DeploymentGroupId>>
     settings.default_groups.iter().map(parse_id).collect()
 }
 
-/// Evaluates the intrinsic functions in the fields of a new deployment that are stored as plain values. The functions
-/// may read other deployments.
-async fn evaluate_at_creation(
+/// Evaluates the intrinsic functions in the fields of a deployment that are stored as plain values. The functions may
+/// read other deployments.
+pub(crate) async fn evaluate_public_fields(
     service: &Services,
     reader: &TenantUser,
     info: &DeploymentInfo,

@@ -3,20 +3,20 @@
 use std::collections::HashMap;
 
 use conclave_auth::Permission;
+use conclave_blueprint::Value as PlanValue;
+use conclave_blueprint::deployment::evaluate_settings;
 use conclave_executor::{ALLOW_REINSTALL_LABEL, ExecutionGroupRequest, UpdateDeploymentRequest, UpdatePlan};
 use conclave_model::stored::{self, PlanMetadata};
 use conclave_model::{
     Deployment, DeploymentId, DeploymentUpdate, ErrorCode, NodeInstance, NodeInstanceId, StartUpdate, Strictness,
-    UpdateId,
+    TenantName, UpdateId,
 };
-use conclave_store::COMPONENT_LABEL;
-use conclave_store::SideEffects;
-use conclave_store::WritableResource;
+use conclave_store::{COMPONENT_LABEL, SideEffects, WritableResource};
 use uuid::Uuid;
 
 use crate::component_preview::{TreePreview, uninstalled_instances};
-use crate::labels::Labels;
-use crate::{Error, Result, Session, default_schedules, input_references};
+use crate::deployment_factory::read_section;
+use crate::{Error, Result, Session, declared_labels, default_schedules, input_references};
 
 /// An update that has passed all validation.
 struct PlannedUpdate {
@@ -49,7 +49,7 @@ impl Session {
     /// Returns an update with its plan. Lists omit the plan, because it is as large as the deployment.
     pub async fn update_get(&self, id: UpdateId) -> Result<DeploymentUpdate> {
         let mut update: DeploymentUpdate = self.read(&id).await?;
-        update.deployment_plan = self.store.update_plan_get(&id).await?;
+        (update.deployment_plan, update.labels_to_delete) = self.store.update_plan_get(&id).await?;
         Ok(update)
     }
 
@@ -132,18 +132,10 @@ impl Session {
         reject_invalid_policy_inputs(plan.plan(), &current.inputs, &plan.inputs)?;
         input_references::check(self, &request.reader, &plan.references).await?;
         let metadata: PlanMetadata = stored::read(plan.plan());
-        let labels = Labels::default()
-            .with_declared(&metadata.labels)?
-            .without(&current.labels);
-        self.check_parents(&labels).await?;
-        let (schedules, former_schedules) = default_schedules::changes(self, &request, &current, &metadata).await?;
+        let side_effects = Box::pin(self.side_effects(&request, &current, &plan, &metadata)).await?;
         if plan.inputs != current.inputs {
             self.record_sent_secrets(&request.deployment, &plan.inputs).await?;
         }
-        let labels = labels.created_by(self.username());
-        self.store
-            .deployment_parents_check(&request.reader.tenant, &request.deployment, &labels)
-            .await?;
         let blueprint = request
             .parameters
             .blueprint_id
@@ -169,17 +161,57 @@ impl Session {
                 protections.check_uninstall(instances)?;
             }
         }
-        let side_effects = SideEffects {
-            labels,
-            schedules,
-            former_schedules,
-        };
         Ok(PlannedUpdate {
             target,
             request,
             plan,
             side_effects,
             preview,
+        })
+    }
+
+    /// Returns an update's changes to the labels and schedules that blueprints declare. `new` belongs to `plan`.
+    async fn side_effects(
+        &self,
+        request: &UpdateDeploymentRequest,
+        current: &Deployment,
+        plan: &UpdatePlan,
+        new: &PlanMetadata,
+    ) -> Result<SideEffects> {
+        let tenant = &request.reader.tenant;
+        let old = self.current_metadata(tenant, current).await?;
+        let changes = declared_labels::changes(self, request, current, plan, [&old.labels, &new.labels]).await?;
+        self.check_parents(&changes.added).await?;
+        let labels = changes.added.created_by(self.username());
+        self.store
+            .deployment_parents_check(tenant, &current.id, &labels)
+            .await?;
+        let (schedules, former_schedules) =
+            default_schedules::changes(self, request, current, &old.deployment_settings, new).await?;
+        Ok(SideEffects {
+            labels,
+            former_labels: changes.removed,
+            schedules,
+            former_schedules,
+        })
+    }
+
+    /// Returns the labels and settings that a deployment's blueprint declares for its current inputs.
+    async fn current_metadata(&self, tenant: &TenantName, deployment: &Deployment) -> Result<PlanMetadata> {
+        let plan = self.plan(tenant, &deployment.blueprint_id).await?;
+        let inputs = PlanValue::from(&deployment.inputs)
+            .as_map()
+            .cloned()
+            .unwrap_or_default();
+        let (labels, settings) = match evaluate_settings(&plan, inputs, deployment.runtime_only_evaluation) {
+            Ok(evaluated) => (evaluated.labels, evaluated.deployment_settings),
+            // The inputs of a component or an imported deployment may only work at run time, so the calls remain.
+            Err(_) => (plan.labels, plan.deployment_settings),
+        };
+        Ok(PlanMetadata {
+            labels: read_section(&labels),
+            deployment_settings: read_section(&settings),
+            ..PlanMetadata::default()
         })
     }
 }

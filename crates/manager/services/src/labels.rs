@@ -16,7 +16,7 @@ use crate::{Error, Result};
 pub(crate) const PARENT_KEY: &str = "csys-obj-parent";
 /// The label key that names a consumer of a deployment. These labels are kept when the deployment's labels are
 /// replaced.
-const CONSUMER_KEY: &str = "csys-consumer-id";
+pub(crate) const CONSUMER_KEY: &str = "csys-consumer-id";
 /// The key of a label that is never stored. It accompanies [`PROTECTION_LABEL`] when one deployment is read.
 ///
 /// `cfy deployments labels delete` reads the labels and sends back the remaining ones, so its request does not name the
@@ -93,10 +93,15 @@ impl Labels {
         Ok(labels)
     }
 
-    /// Adds the labels that a blueprint declares: `{"env": {"values": ["prod"]}}`.
+    /// Adds the labels that a blueprint declares: `{"env": {"values": ["prod"]}}`. A null value, which a blank optional
+    /// input gives, declares no label.
     pub(crate) fn with_declared(mut self, declared: &DeclaredLabels) -> Result<Self> {
         for (key, entry) in &declared.0 {
-            self.add_all(key, &entry.values)?;
+            let single = std::slice::from_ref(&entry.values);
+            let values = entry.values.as_array().map_or(single, Vec::as_slice);
+            for value in values.iter().filter(|value| !value.is_null()) {
+                self.add(key, value)?;
+            }
         }
         self.remove_key(PROTECTION_MARKER_KEY);
         Ok(self)
@@ -110,6 +115,17 @@ impl Labels {
         self
     }
 
+    pub(crate) fn with_all(mut self, other: &Self) -> Self {
+        for (key, value) in &other.0 {
+            self.insert(key.clone(), value.clone());
+        }
+        self
+    }
+
+    pub(crate) fn contains(&self, stored: &Label) -> bool {
+        self.0.iter().any(|label| is_same(label, stored))
+    }
+
     /// Removes the labels that are already in `stored`.
     pub(crate) fn without(mut self, stored: &[Label]) -> Self {
         self.0
@@ -120,7 +136,7 @@ impl Labels {
     /// Returns the labels to store when these replace `stored`. Labels that remain keep their creation time and
     /// creator.
     pub(crate) fn replace_stored(&self, mut stored: Vec<Label>, creator: &str) -> Vec<Label> {
-        stored.retain(|existing| existing.key == CONSUMER_KEY || self.0.iter().any(|label| is_same(label, existing)));
+        stored.retain(|existing| existing.key == CONSUMER_KEY || self.contains(existing));
         let added = self.clone().without(&stored).created_by(creator);
         [stored, added].concat()
     }
@@ -251,7 +267,7 @@ mod tests {
     #[test]
     fn parses_both_request_formats() {
         let labels = parse(json!([{"Team": "roses"}, {"tier": ["a", "b"]}, {"key": "tier", "value": "a"}])).unwrap();
-        let declared = conclave_model::stored::read(&json!({"soil": {"values": ["clay"]}}));
+        let declared = conclave_model::stored::read(&json!({"soil": {"values": ["clay", null]}}));
         let labels = labels.with_declared(&declared).unwrap();
         assert_eq!(labels.values("tier").collect::<Vec<_>>(), ["a", "b"]);
         let stored = labels.created_by("admin");

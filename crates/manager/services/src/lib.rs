@@ -20,6 +20,7 @@ mod component_children;
 mod component_ids;
 mod component_preview;
 mod component_settings;
+mod declared_labels;
 mod default_schedules;
 mod dependencies;
 mod deployment_factory;

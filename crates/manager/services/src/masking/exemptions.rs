@@ -36,7 +36,8 @@ pub(super) const FIELDS: &[Exemption] = &[
         reason: "Clients address other objects by these names.",
     },
     Exemption {
-        fields: "labels labels_to_create site_name display_name deployment_display_name deployment_name",
+        fields: "labels labels_to_create labels_to_delete site_name display_name deployment_display_name \
+                 deployment_name",
         reason: "Lists are searched by them, and clients write them back. A function cannot put a protected secret \
                  there.",
     },

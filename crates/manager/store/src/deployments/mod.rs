@@ -10,6 +10,7 @@ pub(crate) mod modifications;
 pub(crate) mod node_instances;
 pub(crate) mod protection;
 pub(crate) mod rollbacks;
+mod update_labels;
 pub(crate) mod updates;
 
 use conclave_model::{BlueprintId, DeploymentGroupId, DeploymentId, Label, ScheduleId, TenantName};

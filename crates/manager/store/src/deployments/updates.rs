@@ -1,6 +1,6 @@
 //! Deployment updates, from the request until they are finished or rolled back.
 
-use conclave_model::{DeploymentId, UpdateId};
+use conclave_model::{DeploymentId, Label, UpdateId};
 use conclave_types::ExecutionId;
 use serde_json::Value;
 use tokio_postgres::types::Json;
@@ -10,10 +10,11 @@ use crate::connection::Transaction;
 use crate::deployments::ancestry::{reject_parent_cycle, remove_cyclic_parents};
 use crate::deployments::dependencies::{NewDependency, insert_dependencies};
 use crate::deployments::modifications::reconcile_instance_counts;
+use crate::deployments::update_labels::{UpdateStage, apply_label_changes};
 use crate::deployments::{insert_instances, lock_claimed_deployment, lock_deployment, put_nodes};
 use crate::executions::execution_ownership::ClaimedExecution;
 use crate::executions::{NewExecution, insert_execution};
-use crate::{NewInstance, NewNode, PROTECTION_LABEL, Store, StoreError, WritableResource};
+use crate::{NewInstance, NewNode, Store, StoreError, WritableResource};
 
 /// SQL for the system properties in which an instance keeps the changes that an update has skipped.
 macro_rules! pending_changes {
@@ -51,8 +52,10 @@ pub struct NewUpdate {
 /// An update's changes to the labels and schedules that a blueprint declares for its deployments, in API format.
 #[derive(Debug, Clone, Default)]
 pub struct SideEffects {
-    /// Labels that are added when the update starts.
-    pub labels: Vec<conclave_model::Label>,
+    /// Labels that are added.
+    pub labels: Vec<Label>,
+    /// Labels that are removed. They are stored in the update's plan, under `labels_to_delete`.
+    pub former_labels: Vec<Label>,
     /// Schedules that are created when the update succeeds.
     pub schedules: Vec<Value>,
     /// IDs of the schedules that are deleted when the update succeeds.
@@ -150,7 +153,8 @@ impl Store {
                 old_blueprint_id, new_blueprint_id, old_inputs, new_inputs, runtime_only_evaluation, labels_to_create,
                 plan, steps, node_instances,
                 dependents, schedules_to_create, schedules_to_delete)
-            VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)";
+            VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11,
+                $12::jsonb || jsonb_build_object('labels_to_delete', $18::jsonb), $13, $14, $15, $16, $17)";
         let dependents = dependents(&transaction, deployment).await?;
         transaction
             .write(
@@ -173,6 +177,7 @@ impl Store {
                     &dependents,
                     &Json(&new.side_effects.schedules),
                     &Json(&new.side_effects.former_schedules),
+                    &Json(&new.side_effects.former_labels),
                 ],
             )
             .await?;
@@ -190,15 +195,19 @@ impl Store {
         transaction.commit().await
     }
 
-    /// Returns the plan that an update applies to its deployment.
+    /// Returns the plan that an update applies to its deployment, and the labels that it removes.
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the update does not exist.
-    pub async fn update_plan_get(&self, id: &UpdateId) -> Result<Value, StoreError> {
+    pub async fn update_plan_get(&self, id: &UpdateId) -> Result<(Value, Vec<Label>), StoreError> {
         let client = self.client().await?;
-        let sql = "SELECT plan FROM deployment_updates WHERE id = $1";
+        let sql = "SELECT CASE WHEN plan ? 'labels_to_delete' THEN plan - 'labels_to_delete' ELSE plan END,
+                coalesce(plan -> 'labels_to_delete', '[]')
+            FROM deployment_updates WHERE id = $1";
         let row = client.read_opt(sql, &[&id]).await?;
-        Ok(row.ok_or_else(|| StoreError::not_found("DeploymentUpdate", id))?.get(0))
+        let row = row.ok_or_else(|| StoreError::not_found("DeploymentUpdate", id))?;
+        let Json(former_labels) = row.get(1);
+        Ok((row.get(0), former_labels))
     }
 
     /// Returns the blueprints that a deployment had before its updates, and that still exist.
@@ -241,7 +250,8 @@ impl Store {
         let save_state_sql = format!(
             "UPDATE deployment_updates u SET state = 'executing_workflow', former_blueprint_row_id = d.blueprint_row_id,
                 old_blueprint_id = (SELECT id FROM blueprints WHERE row_id = d.blueprint_row_id), old_inputs = d.inputs,
-                after = $2, difference = $3, plan = $4, steps = $5, node_instances = $6, before = jsonb_build_object(
+                plan = $4::jsonb || jsonb_build_object('labels_to_delete', coalesce(u.plan -> 'labels_to_delete', '[]')),
+                after = $2, difference = $3, steps = $5, node_instances = $6, before = jsonb_build_object(
                     'deployment', to_jsonb(d),
                     'nodes', (SELECT jsonb_agg(to_jsonb(n)) FROM nodes n WHERE n.deployment_row_id = d.row_id),
                     'instances', (SELECT jsonb_object_agg(i.id, i.relationships) FROM node_instances i
@@ -275,6 +285,7 @@ impl Store {
                 &start.sections,
             )
             .await?;
+            apply_label_changes(&transaction, claim, UpdateStage::Start).await?;
             put_nodes(&transaction, deployment, &start.nodes).await?;
             let move_to_end_sql =
                 "UPDATE nodes SET position = position + $3 WHERE deployment_row_id = $1 AND id = ANY($2)";
@@ -335,8 +346,10 @@ impl Store {
             let after: Value = row.get("after");
             if is_finished {
                 finish(&transaction, deployment, &after).await?;
+                apply_label_changes(&transaction, claim, UpdateStage::Finish).await?;
                 replace_schedules(&transaction, claim).await?;
             } else {
+                apply_label_changes(&transaction, claim, UpdateStage::Rollback).await?;
                 roll_back(&transaction, deployment, &before).await?;
                 // An added instance that is still there had been pending, and the rollback has uninstalled it again.
                 let keep_pending = "UPDATE node_instances i SET version = i.version + 1,
@@ -403,16 +416,10 @@ async fn set_sections(
             workflows = $4 -> 'workflows', groups = $4 -> 'groups',
             scaling_groups = $4 -> 'scaling_groups',
             runtime_only_evaluation = ($4 ->> 'runtime_only_evaluation')::boolean,
-            labels = labels || $5::jsonb, resource_tags = $4 -> 'resource_tags'
+            resource_tags = $4 -> 'resource_tags'
         FROM (SELECT row_id FROM blueprints WHERE id = $3 AND (tenant_name = $2 OR visibility = 'global')
             ORDER BY tenant_name <> $2 LIMIT 1) b WHERE deployments.row_id = $1";
-    match execute(
-        transaction,
-        sql,
-        &[&deployment, &claim.tenant, &blueprint, sections, &labels],
-    )
-    .await?
-    {
+    match execute(transaction, sql, &[&deployment, &claim.tenant, &blueprint, sections]).await? {
         0 => Err(StoreError::not_found("Blueprint", blueprint)),
         _ => Ok(()),
     }
@@ -470,9 +477,7 @@ async fn roll_back(transaction: &Transaction<'_>, deployment: i64, before: &Valu
     let sections = "UPDATE deployments d SET blueprint_row_id = b.blueprint_row_id, description = b.description,
             inputs = b.inputs, outputs = b.outputs, capabilities = b.capabilities, workflows = b.workflows,
             groups = b.groups, scaling_groups = b.scaling_groups, runtime_only_evaluation = b.runtime_only_evaluation,
-            resource_tags = b.resource_tags,
-            labels = jsonb_path_query_array(b.labels, '$[*] ? (@.key != $key)', jsonb_build_object('key', $3::text))
-                || jsonb_path_query_array(d.labels, '$[*] ? (@.key == $key)', jsonb_build_object('key', $3::text))
+            resource_tags = b.resource_tags
         FROM jsonb_populate_record(NULL::deployments, $2::jsonb -> 'deployment') b WHERE d.row_id = $1";
     // Nodes are only deleted when an update finishes, so all previous nodes still exist.
     let nodes = "UPDATE nodes n SET position = b.position, type = b.type, type_hierarchy = b.type_hierarchy,
@@ -488,8 +493,7 @@ async fn roll_back(transaction: &Transaction<'_>, deployment: i64, before: &Valu
     let new_nodes = "DELETE FROM nodes WHERE deployment_row_id = $1 AND NOT EXISTS (
         SELECT FROM jsonb_array_elements(coalesce(nullif($2::jsonb -> 'nodes', 'null'), '[]')) b
         WHERE b ->> 'id' = nodes.id)";
-    // Deletion protection stays as it is now, because a user may have set it during the update.
-    execute(transaction, sections, &[&deployment, before, &PROTECTION_LABEL]).await?;
+    execute(transaction, sections, &[&deployment, before]).await?;
     remove_cyclic_parents(transaction, deployment).await?;
     for sql in [nodes, new_instances, new_nodes] {
         execute(transaction, sql, &[&deployment, before]).await?;
