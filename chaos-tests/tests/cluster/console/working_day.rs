@@ -14,6 +14,26 @@ inputs:
   port: {description: Any value}
 node_templates: {app: {type: cloudify.nodes.Root}}
 ";
+const VERSIONED: &str = r##"
+inputs:
+  size: {default: small, constraints: [{valid_values: [small, large]}]}
+  debug: {type: boolean, required: false, default: true}
+  database: {type: Database}
+data_types:
+  Database: {properties: {port: {type: integer, default: 1}, hostname: {default: db}}}
+labels: {size: {values: [{get_input: size}]}}
+node_types:
+  App: {derived_from: cloudify.nodes.Root, properties: {size: {}}}
+node_templates:
+  app:
+    type: App
+    properties: {size: {get_input: size}}
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        delete: {implementation: "#!/bin/sh\ntrue", executor: central_deployment_agent}
+"##;
+const NIGHTLY_STOP: &str =
+    "deployment_settings: {default_schedules: {nightly: {workflow: stop, since: +1d, recurrence: 1d}}}";
 const KEY: &str = "-----BEGIN KEY-----\nabc\n-----END KEY-----\n";
 const SLOW: &str = r##"
 node_templates:
@@ -116,8 +136,7 @@ async fn an_update_shows_its_differences_and_can_be_undone() {
     let browser = estate.open("/deployments/eu/update");
     browser.fill("[name='input.release']", "2.5.0");
     browser.select("[name=blueprint_id]", "shop-2.5");
-    browser.wait_for_text(".alert", "have no update operation");
-    browser.click("[name=reinstall][value=force_reinstall]");
+    browser.wait_for_text("#affected tr:has-text('app_server')", "Reinstall");
     browser.wait_for_text("#changes del", "2.4.1");
     browser.wait_for_text("#changes ins", "2.5.0");
     browser.wait_for_text("#files del", "the price feed");
@@ -129,7 +148,7 @@ async fn an_update_shows_its_differences_and_can_be_undone() {
 
     browser.click("a:text('Return to the previous version')");
     browser.wait_for_text("h1", "Return to the previous version");
-    browser.wait_for_text(".alert", "have no update operation");
+    browser.wait_for_text("#affected tr:has-text('app_server')", "Reinstall");
     browser.click("[name=reinstall][value=skip_reinstall]");
     browser.wait_for_text("#changes ins", "2.4.1");
     browser.wait_for_text("#pending", "app_server");
@@ -148,11 +167,61 @@ async fn an_update_shows_its_differences_and_can_be_undone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_update_form_follows_the_selected_blueprint_and_gives_consent() {
+    let estate = Estate::start().await;
+    let api = &estate.api;
+    api.deploy("app", VERSIONED, &[]).await;
+    api.run("app", "install", json!({})).await;
+    let instance = api.column("/node-instances?node_id=app", "id").await.remove(0);
+    for (id, workers, sizes) in [("v2", 2, "[small, large]"), ("v3", 3, "[medium, large]")] {
+        let inputs = format!("inputs:\n  workers: {{type: integer, default: {workers}}}\n");
+        let text = VERSIONED.replace("inputs:\n", &inputs).replace("[small, large]", sizes);
+        api.upload(id, &format!("{text}{NIGHTLY_STOP}"), &[]).await;
+    }
+    let browser = estate.open("/deployments/app/update");
+    browser.select("[name=blueprint_id]", "v2");
+    browser.wait_for_text("#changes h3:has-text('inputs.workers') + pre ins", "2");
+    browser.select("[name=blueprint_id]", "v3");
+    browser.wait_for_text(".field:has([name='input.size']) .ill", "valid_values");
+    let workers = browser.run("return page.inputValue(a)", &["[name='input.workers']"]);
+    assert_eq!(workers, "3");
+    browser.select("[name='input.size']", "large");
+    browser.wait_for_text("#side-effects tr:has-text('size: small')", "Remove");
+    browser.wait_for_text("#side-effects tr:has-text('nightly')", "runs stop");
+    browser.select("[name='input.debug']", "");
+    browser.wait_for_text("#changes", "inputs.debug");
+    browser.fill("[name='input.database.port']", "2");
+    browser.keys("Tab");
+    browser.wait_for_text("#changes", "inputs.database");
+    browser.click(".commands summary");
+    browser.wait_for_text(".commands", &format!("-r {instance}"));
+    look(&estate, "update-labels");
+    browser.fill("[name=confirmation]", "app");
+    browser.click("[value=apply]");
+    browser.wait_for_text(".say", "Succeeded");
+    let inputs = json!({"workers": 3, "size": "large", "debug": null, "database": {"port": 2, "hostname": "db"}});
+    assert_eq!(api.get("/deployments/app").await["inputs"], inputs);
+
+    browser.click("a:text('Return to the previous version')");
+    browser.wait_for_text("#side-effects tr:has-text('nightly')", "Remove");
+    browser.fill("[name=confirmation]", "app");
+    browser.click("[value=apply]");
+    browser.wait_for_text(".say", "Succeeded");
+    let stored = api.get("/deployments/app").await;
+    assert_eq!(stored["inputs"]["database"]["port"], 1);
+    assert_eq!(stored["labels"][0]["value"], "small");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_heal_that_may_delete_needs_a_confirmation() {
     let estate = Estate::start().await;
     estate.install("eu", json!({})).await;
     let redis = estate.api.column("/node-instances?node_id=redis", "id").await.remove(0);
     let browser = estate.open("/deployments/eu/run?workflow=heal");
+    browser.click(".commands summary");
+    browser.wait_for_text("#commands", "heal -d eu -t");
+    browser.select("[name='input.allow_reinstall']", "true");
+    browser.wait_for_text("#commands", r#"-p '{"allow_reinstall":true}'"#);
     browser.wait_for_text("#loss", "up to 3 instances (3 of app_server) if checks or repairs fail");
     browser.fill("[name='input.node_instance_id']", &redis);
     browser.wait_for_text("#loss", "This deletes 1 instance (1 of redis)");

@@ -156,7 +156,7 @@ fn cfy(tenant: &str, (method, address, body): &ApiRequest) -> Option<String> {
         Value::String(text) => Some(text.clone()),
         other => Some(other.to_string()),
     };
-    if body[super::update::REINSTALL_ON_FAILURE] == true {
+    if super::update::API_ONLY_FIELDS.iter().any(|name| body[name] == true) {
         return None;
     }
     CFY_COMMANDS.iter().find_map(|(request, command)| {

@@ -36,6 +36,13 @@ const OPTIONS: [(&str, &str); 3] = [
 const MAX_SUGGESTIONS: usize = 1000;
 /// The parameter of `scale` that names a node or a group.
 const SCALED_ENTITY: &str = "scalable_entity_name";
+/// The parameter of `heal` that consents to reinstalls, and the captions of its values.
+const ALLOW_REINSTALL: &str = "allow_reinstall";
+const ALLOW_REINSTALL_CAPTIONS: [(&str, &str); 3] = [
+    ("", "Only the named instance"),
+    ("true", "Any instance that cannot be healed"),
+    ("false", "No instance"),
+];
 
 /// The request that starts a workflow. It omits the unused options, because the form shows it as a command.
 #[derive(Clone, Serialize)]
@@ -124,7 +131,15 @@ impl RunForm {
             captions = scaling_captions(&deployment, &outline);
             describe_scaling(&mut declared, captions.keys().cloned().collect());
         }
+        let is_heal = workflow == "heal";
+        if is_heal && let Some(declaration) = declared.get_mut(ALLOW_REINSTALL) {
+            *declaration = reinstall_choice();
+        }
         let mut parameters = Form::for_parameters(declared).sorted();
+        if is_heal {
+            let captions = ALLOW_REINSTALL_CAPTIONS.map(|(value, caption)| (value.to_owned(), caption.to_owned()));
+            parameters.set_captions(ALLOW_REINSTALL, captions.into());
+        }
         parameters.set_captions(SCALED_ENTITY, captions);
         let types: BTreeSet<&String> = outline.nodes.iter().flat_map(|node| &node.type_hierarchy).collect();
         let instances = outline.instances.iter().take(MAX_SUGGESTIONS);
@@ -227,6 +242,20 @@ fn add_missing_types(declared: &mut Declarations, workflow: &str) {
             }
             _ => {}
         }
+    }
+}
+
+/// Returns a declaration of [`ALLOW_REINSTALL`] without a default, because only an explicit `true` is a consent.
+fn reinstall_choice() -> Declaration {
+    Declaration {
+        display_label: "Allow a reinstall of".into(),
+        type_name: "boolean".into(),
+        required: Some(false),
+        description:
+            "A reinstall deletes the resources of an instance and of those that it contains. The first choice \
+                      also allows the nodes in the label csys-allow-reinstall."
+                .into(),
+        ..Declaration::default()
     }
 }
 

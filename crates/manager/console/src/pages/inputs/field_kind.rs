@@ -107,6 +107,18 @@ impl FieldKind {
         if can_show_default { kind } else { Self::Structured }
     }
 
+    /// Returns the control for an input of an existing deployment, whose current value is the default.
+    pub(super) fn for_update(schema: &Declaration, is_clearable: bool) -> Self {
+        match Self::of_type(schema) {
+            // The user needs the valid values most if the current one is no longer among them.
+            Self::Choice if !is_call(schema.default_or_null()) => Self::Choice,
+            // A checkbox cannot be blank.
+            Self::Checkbox if is_clearable && schema.type_name.is_empty() => Self::Text(Syntax::Untyped),
+            Self::Checkbox if is_clearable => Self::Choice,
+            _ => Self::from_schema(schema),
+        }
+    }
+
     fn of_type(schema: &Declaration) -> Self {
         let default = schema.default_or_null();
         match schema.type_name.as_str() {

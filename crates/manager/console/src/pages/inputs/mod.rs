@@ -6,9 +6,9 @@ mod round_trip;
 
 pub(super) use self::field_kind::{GROUP, LINE, LINES, PASSWORD, TENANT, USER};
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_blueprint::deployment::check_value;
+use conclave_blueprint::deployment::{accepts_null, check_value};
 use conclave_blueprint::functions::contains_calls;
 use conclave_blueprint::{ErrorClass, Map as PlanMap, Value as PlanValue};
 use conclave_model::stored::{DataTypes, Declaration, Declarations};
@@ -24,10 +24,20 @@ use crate::visitor::Visitor;
 
 /// Prefix for field names, which prevents collisions with the page's other fields.
 const PREFIX: &str = "input.";
+/// Prefix for the hidden fields that identify the default which a field of an update was shown with.
+const SHOWN_PREFIX: &str = "shown.";
 /// A list with more possible items is entered as text.
 const MAX_CHECKBOXES: usize = 60;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Creation,
+    Update,
+    Parameters,
+}
+
 struct Field {
+    purpose: Purpose,
     name: String,
     /// The name of the input and of the property, if the field is one property of a data type.
     property: Option<(String, String)>,
@@ -36,6 +46,8 @@ struct Field {
     captions: BTreeMap<String, String>,
     kind: FieldKind,
     is_required: bool,
+    /// Whether leaving the field blank removes the current value.
+    is_clearable: bool,
     /// The possible items of a list, if they are shown as checkboxes.
     options: Vec<String>,
     /// The submitted value, or `None` before the form is submitted.
@@ -46,6 +58,8 @@ struct Field {
 /// A form with one field per declaration, including submitted values and validation errors.
 pub(super) struct Form {
     fields: Vec<Field>,
+    /// The inputs of a data type that are sent even if the user changes none of their properties.
+    inputs_to_send: BTreeSet<String>,
     /// Autocomplete suggestions, by field type.
     suggestions: Vec<(&'static str, Vec<String>)>,
 }
@@ -57,66 +71,69 @@ impl Form {
         declared: impl IntoIterator<Item = (String, Declaration)>,
         data_types: &DataTypes,
     ) -> Self {
-        Self::new(declared, data_types, |schema| schema.default_or_null().is_null())
+        Self::new(declared, data_types, Purpose::Creation)
     }
 
-    /// Like [`Self::for_inputs`], with the deployment's values as defaults. Those may be `null`.
-    pub(super) fn for_update(declared: Declarations, data_types: &DataTypes) -> Self {
-        Self::new(declared, data_types, |schema| schema.default.is_none())
+    /// Like [`Self::for_inputs`], with the deployment's `values` as defaults. Those may be `null`.
+    pub(super) fn for_update(mut declared: Declarations, data_types: &DataTypes, values: &Value) -> Self {
+        for (name, schema) in &mut declared {
+            let may_be_null = schema.is_optional() || accepts_null(&validation_schema(schema));
+            let kept = values.get(name).filter(|value| may_be_null || !value.is_null());
+            let default = schema.default.take().filter(|default| !default.is_null());
+            schema.default = kept.cloned().or(default);
+        }
+        Self::new(declared, data_types, Purpose::Update)
     }
 
     /// Builds a form for a workflow's parameters, which are keyed by name. Unlike for inputs, `null` counts as a
     /// default.
     pub(super) fn for_parameters(declared: Declarations) -> Self {
-        Self::new(declared, &DataTypes::new(), |schema| schema.default.is_none())
+        Self::new(declared, &DataTypes::new(), Purpose::Parameters)
     }
 
     /// Builds a form with the required fields first. Hidden declarations are omitted.
     fn new(
         declared: impl IntoIterator<Item = (String, Declaration)>,
         data_types: &DataTypes,
-        lacks_default: fn(&Declaration) -> bool,
+        purpose: Purpose,
     ) -> Self {
-        let field = |name: String, property, schema: Declaration| Field {
-            name,
-            property,
-            kind: FieldKind::from_schema(&schema),
-            is_required: !schema.is_optional() && lacks_default(&schema),
-            schema,
-            captions: BTreeMap::new(),
-            options: Vec::new(),
-            submitted: None,
-            error: None,
-        };
+        let is_update = purpose == Purpose::Update;
         let mut fields = Vec::new();
+        let mut inputs_to_send = BTreeSet::new();
         for (name, schema) in declared.into_iter().filter(|(_, schema)| !schema.hidden) {
             let default = schema.default_or_null();
+            let is_clearable = is_update && schema.is_optional();
             let data_type = data_types.get(&schema.type_name);
             let properties = data_type.and_then(|data_type| data_type.properties.as_ref());
-            // A default with other keys is a function call, and an optional input can be omitted as a whole.
+            // A default with other keys is a function call, and an optional input can be blank as a whole.
             let properties = properties.filter(|properties| match default.as_object() {
-                Some(default) => default.keys().all(|key| properties.contains_key(key)),
+                Some(default) => !is_clearable && default.keys().all(|key| properties.contains_key(key)),
                 None => !schema.is_optional(),
             });
             let Some(properties) = properties else {
-                fields.push(field(name, None, schema));
+                fields.push(Field::new(name, schema, purpose, is_clearable));
                 continue;
             };
+            if !(is_update && default.is_object()) {
+                inputs_to_send.insert(name.clone());
+            }
             for (property, schema) in properties {
+                // An omitted property gets the default of its data type, if there is one.
+                let is_clearable = is_update && schema.is_optional() && schema.default.is_none();
                 let mut schema = schema.clone();
                 if let Some(default) = default.get(property) {
                     schema.default = Some(default.clone());
                 }
-                fields.push(field(
-                    format!("{name}.{property}"),
-                    Some((name.clone(), property.clone())),
-                    schema,
-                ));
+                fields.push(Field {
+                    property: Some((name.clone(), property.clone())),
+                    ..Field::new(format!("{name}.{property}"), schema, purpose, is_clearable)
+                });
             }
         }
         fields.sort_by_key(|field| !field.is_required);
         Self {
             fields,
+            inputs_to_send,
             suggestions: Vec::new(),
         }
     }
@@ -128,7 +145,7 @@ impl Form {
         self
     }
 
-    /// Sets the captions of a field's valid values.
+    /// Sets the captions of a field's valid values. The empty string stands for no value.
     pub(super) fn set_captions(&mut self, name: &str, captions: BTreeMap<String, String>) {
         if let Some(field) = self.fields.iter_mut().find(|field| field.name == name) {
             field.captions = captions;
@@ -188,28 +205,34 @@ impl Form {
     /// attaches the error to the field and returns `None`.
     pub(super) fn parse(&mut self, form_data: &FormData) -> Option<Value> {
         let mut values = Map::new();
+        let mut objects = BTreeMap::<String, Map<String, Value>>::new();
+        let mut inputs_to_send = self.inputs_to_send.clone();
         for field in &mut self.fields {
-            // A one-click button submits no fields, so missing fields take their defaults.
-            let submitted = form_data.get_optional(&format!("{PREFIX}{}", field.name));
-            let checked = field.checked_items(form_data);
-            let submitted = submitted.or(checked.as_deref()).map_or_else(
-                || field.kind.format_value(field.default()),
-                |submitted| submitted.replace("\r\n", "\n"),
-            );
+            let submitted = field.submitted_text(form_data);
             match (field.read(&submitted), &field.property) {
                 (Ok(Some(value)), None) => drop(values.insert(field.name.clone(), value)),
                 (Ok(None), None) => {}
                 // The value of a data type replaces its default as a whole.
                 (Ok(value), Some((input, property))) => {
-                    let object = values.entry(input).or_insert_with(|| Map::new().into());
-                    if let Some(value) = value.or_else(|| field.schema.default.clone()) {
-                        object[property] = value;
+                    if value.is_some() {
+                        inputs_to_send.insert(input.clone());
+                    }
+                    let object = objects.entry(input.clone()).or_default();
+                    let is_cleared = field.is_clearable && value == Some(Value::Null);
+                    if let Some(value) = value.or_else(|| field.schema.default.clone()).filter(|_| !is_cleared) {
+                        object.insert(property.clone(), value);
                     }
                 }
                 (Err(error), _) => field.error = Some(error),
             }
             field.submitted = Some(submitted);
         }
+        objects.retain(|input, _| inputs_to_send.contains(input));
+        values.extend(
+            objects
+                .into_iter()
+                .map(|(input, object)| (input, Value::Object(object))),
+        );
         let is_valid = self.fields.iter().all(|field| field.error.is_none());
         is_valid.then_some(Value::Object(values))
     }
@@ -256,6 +279,41 @@ impl Form {
 }
 
 impl Field {
+    fn new(name: String, schema: Declaration, purpose: Purpose, is_clearable: bool) -> Self {
+        let lacks_default = match purpose {
+            Purpose::Creation => schema.default_or_null().is_null(),
+            Purpose::Update | Purpose::Parameters => schema.default.is_none(),
+        };
+        let kind = match purpose {
+            Purpose::Update => FieldKind::for_update(&schema, is_clearable),
+            Purpose::Creation | Purpose::Parameters => FieldKind::from_schema(&schema),
+        };
+        Self {
+            purpose,
+            name,
+            property: None,
+            kind,
+            is_required: !schema.is_optional() && lacks_default,
+            is_clearable,
+            schema,
+            captions: BTreeMap::new(),
+            options: Vec::new(),
+            submitted: None,
+            error: None,
+        }
+    }
+
+    /// Returns the text that the user has entered, or else that of the default. A one-click button submits no fields,
+    /// and an untouched field of an update may still have the default of the blueprint that was selected before.
+    fn submitted_text(&self, form_data: &FormData) -> String {
+        let checked = self.checked_items(form_data);
+        let submitted = form_data.get_optional(&format!("{PREFIX}{}", self.name));
+        let submitted = submitted.or(checked.as_deref()).map(|text| text.replace("\r\n", "\n"));
+        let shown = form_data.get(&format!("{SHOWN_PREFIX}{}", self.name));
+        let entered = submitted.filter(|text| digest(text) != shown);
+        entered.unwrap_or_else(|| self.kind.format_value(self.default()))
+    }
+
     fn default(&self) -> &Value {
         self.schema.default_or_null()
     }
@@ -306,6 +364,9 @@ impl Field {
         if submitted == self.kind.format_value(self.default()) {
             return Ok(None);
         }
+        if self.is_clearable && submitted.trim().is_empty() && (submitted.is_empty() || !self.kind.is_text()) {
+            return Ok(Some(Value::Null));
+        }
         if submitted.trim().is_empty() && !self.kind.is_text() {
             // Applying the default would store something other than what the form shows.
             return match self.default() {
@@ -320,7 +381,8 @@ impl Field {
         };
         // The manager validates references to other resources, and the results of functions.
         let is_reference = self.kind.is_name() || FieldKind::from_schema(&item).is_name();
-        if !is_reference && !contains_calls(&PlanValue::from(&value)) {
+        let is_cleared = self.is_clearable && value.is_null();
+        if !is_reference && !is_cleared && !contains_calls(&PlanValue::from(&value)) {
             let schema = validation_schema(&self.schema);
             check_value(&self.name, &schema, &PlanValue::from(&value), None).map_err(|error| {
                 // The description of a constraint is more helpful than the name of its operator.
@@ -354,8 +416,14 @@ impl Field {
         let is_invalid = error.map(|_| "true");
         let describes = (error.is_some() || !hint.is_empty()).then_some(&hint_id);
         let is_required = self.is_required;
+        let may_be_blank = self.is_clearable || self.default().is_null();
+        let choices = Vec::from_iter(field_kind::choices(&self.schema).iter().map(field_kind::choice_text));
+        // The script keeps the content of a control while it patches a page, but replaces an element with another ID.
+        let is_update = self.purpose == Purpose::Update;
+        let version = is_update.then(|| format!("field-{}", digest(&json!([id, default_text, choices]).to_string())));
         html! {
-            div.field {
+            div.field id=[version] {
+                @if is_update { input type="hidden" name={(SHOWN_PREFIX) (self.name)} value=(digest(&default_text)); }
                 @if self.kind == FieldKind::Checkbox {
                     label.tick {
                         // An unchecked checkbox submits nothing, so this hidden field supplies `false`.
@@ -367,7 +435,7 @@ impl Field {
                 } @else {
                     label for=(id) {
                         (self.label())
-                        @if !is_required && self.default().is_null() { span.dim { " (optional)" } }
+                        @if !is_required && may_be_blank { span.dim { " (optional)" } }
                     }
                 }
                 @match self.kind {
@@ -375,10 +443,18 @@ impl Field {
                     FieldKind::Choice => select id=(id) name=(id) required[is_required]
                         aria-invalid=[is_invalid] aria-describedby=[describes]
                     {
-                        @if is_required || self.default().is_null() { option value="" { "Select a value" } }
-                        @for choice in field_kind::choices(&self.schema).iter().map(field_kind::choice_text) {
+                        @if is_required || may_be_blank {
+                            @let blank = if self.is_clearable { "No value" } else { "Select a value" };
+                            option value="" { (self.captions.get("").map_or(blank, String::as_str)) }
+                        }
+                        @if !default_text.is_empty() && !choices.contains(&default_text) {
+                            option value=(default_text) selected[default_text == value] {
+                                (default_text) " (current value)"
+                            }
+                        }
+                        @for choice in &choices {
                             option value=(choice) selected[choice == value] {
-                                (self.captions.get(&choice).unwrap_or(&choice))
+                                (self.captions.get(choice).unwrap_or(choice))
                             }
                         }
                     },
@@ -406,6 +482,10 @@ impl Field {
             }
         }
     }
+}
+
+fn digest(text: &str) -> String {
+    blake3::hash(text.as_bytes()).to_hex()[..16].to_owned()
 }
 
 /// Returns the parts of a declaration against which the blueprint language validates a value.
@@ -473,6 +553,53 @@ mod tests {
         assert_eq!(
             form.parse(&form_data(&[("db.host", "a")])),
             Some(json!({"db": {"host": "a", "port": 2}}))
+        );
+    }
+
+    fn update_form(declared: &Value, values: &Value) -> Form {
+        let properties = json!({"host": {"type": "string"}, "port": {"type": "integer", "required": false}});
+        let types = json!({"Db": {"properties": properties}});
+        Form::for_update(stored::read(declared), &stored::read(&types), values)
+    }
+
+    #[test]
+    fn an_update_clears_an_optional_input_of_every_kind() {
+        for (mut schema, value) in [
+            (json!({"type": "integer", "default": 2}), json!(1)),
+            (json!({"type": "boolean"}), json!(true)),
+            (json!({}), json!(true)),
+            (json!({"type": "list"}), json!(["a"])),
+            (
+                json!({"type": "string", "constraints": [{"min_length": 1}]}),
+                json!("a"),
+            ),
+            (json!({"constraints": [{"valid_values": ["a"]}]}), json!("a")),
+            (json!({"type": "Db"}), json!({"host": "a"})),
+        ] {
+            schema["required"] = json!(false);
+            let mut form = update_form(&json!({"x": schema}), &json!({"x": value}));
+            assert_ne!(form.fields[0].kind, FieldKind::Checkbox, "{schema}");
+            assert_eq!(form.parse(&form_data(&[])), Some(json!({})), "{schema}");
+            assert_eq!(
+                form.parse(&form_data(&[("x", "")])),
+                Some(json!({"x": null})),
+                "{schema}"
+            );
+        }
+        let mut required = update_form(&json!({"x": {"type": "integer"}}), &json!({"x": 1}));
+        assert_eq!(required.parse(&form_data(&[("x", "")])), None);
+    }
+
+    #[test]
+    fn an_update_sends_a_data_type_only_if_a_property_has_changed() {
+        let mut form = update_form(&json!({"db": {"type": "Db"}}), &json!({"db": {"host": "a", "port": 1}}));
+        assert_eq!(
+            form.parse(&form_data(&[("db.host", "a"), ("db.port", "1")])),
+            Some(json!({}))
+        );
+        assert_eq!(
+            form.parse(&form_data(&[("db.port", "")])),
+            Some(json!({"db": {"host": "a"}}))
         );
     }
 

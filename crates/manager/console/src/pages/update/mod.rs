@@ -4,8 +4,9 @@ mod changes;
 mod files;
 mod line_diff;
 mod revert;
+mod side_effects;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
@@ -18,6 +19,7 @@ use serde_json::{Value, json};
 use self::changes::render_changes;
 use self::files::render_file_changes;
 use self::revert::Revert;
+use self::side_effects::SideEffects;
 use super::actions::response_or_error;
 use super::commands::render_commands;
 use super::inputs::Form;
@@ -31,8 +33,10 @@ use crate::live::page_response;
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
-/// A request without this field gets the cluster's default. `cfy` has no option for it.
-pub(super) const REINSTALL_ON_FAILURE: &str = "reinstall_on_failure";
+const REINSTALL_ON_FAILURE: &str = "reinstall_on_failure";
+const ALLOW_REINSTALL: &str = "allow_reinstall";
+/// The fields of an update for which `cfy` has no option.
+pub(super) const API_ONLY_FIELDS: [&str; 2] = [REINSTALL_ON_FAILURE, ALLOW_REINSTALL];
 const REINSTALL_MODES: [(&str, &str); 4] = [
     ("", "Update in place where possible"),
     (REINSTALL_ON_FAILURE, "Update in place, and reinstall if that fails"),
@@ -73,6 +77,7 @@ struct UpdateForm {
 struct Preview {
     update: DeploymentUpdate,
     nodes: Vec<Node>,
+    side_effects: SideEffects,
     file_changes: Markup,
     /// Identifies the request and its effect, so that only what the user has seen is applied.
     fingerprint: String,
@@ -90,6 +95,29 @@ impl Preview {
             .affected_instances
             .iter()
             .filter(move |group| group.action == action)
+    }
+
+    /// Returns the request to show as a command. A command runs without a preview, so it names the reinstalls that it
+    /// consents to. It cannot name those in components, and then keeps the general consent.
+    fn request_as_command(&self) -> ApiRequest {
+        let (method, path, mut body) = self.request.clone();
+        if body["force_reinstall"] != true {
+            if self
+                .affected(InstanceAction::Reinstall)
+                .any(|group| group.deployment_id.is_some())
+            {
+                return (method, path, body);
+            }
+            let mut named: BTreeSet<String> = stored::read(&body["reinstall_list"]);
+            for group in self.affected(InstanceAction::Reinstall) {
+                named.extend(group.instance_ids.iter().cloned());
+            }
+            body["reinstall_list"] = json!(named);
+        }
+        if let Some(fields) = body.as_object_mut() {
+            fields.shift_remove(ALLOW_REINSTALL);
+        }
+        (method, path, body)
     }
 }
 
@@ -110,15 +138,13 @@ impl UpdateForm {
             .await?
             .plan
             .unwrap_or_default();
-        let mut plan: PlanInputs = stored::read(&plan);
+        let plan: PlanInputs = stored::read(&plan);
         // An input keeps its current or earlier value unless the user changes it.
         let values = earlier.as_ref().map_or(&deployment.inputs, |update| &update.old_inputs);
-        for (name, schema) in &mut plan.inputs {
-            let declared = schema.default.take().filter(|default| !default.is_null());
-            schema.default = values.get(name).cloned().or(declared);
-        }
-        let revert = earlier.map(|update| Revert::new(&update, &deployment, plan.inputs.keys()));
-        let mut inputs = Form::for_update(plan.inputs, &plan.data_types).sorted();
+        let revert = earlier
+            .as_ref()
+            .map(|update| Revert::new(update, &deployment, plan.inputs.keys()));
+        let mut inputs = Form::for_update(plan.inputs, &plan.data_types, values).sorted();
         inputs.load_suggestions(visitor).await?;
         let mut blueprints = visitor.api.names("/blueprints", "id").await?;
         if !blueprints.contains(&blueprint) {
@@ -133,6 +159,8 @@ impl UpdateForm {
         })
     }
 
+    /// The request consents to the reinstalls that its preview lists. It must only be applied after the user has
+    /// confirmed that preview.
     fn request(&self, fields: &FormData, inputs: &Value, is_preview: bool) -> ApiRequest {
         let reinstall_list = Vec::from_iter(
             fields
@@ -144,6 +172,7 @@ impl UpdateForm {
             "blueprint_id": self.blueprint,
             "inputs": inputs,
             "preview": is_preview,
+            ALLOW_REINSTALL: true,
             "reinstall_list": reinstall_list,
             "update_plugins": !fields.is_checked("keep_plugins"),
         });
@@ -176,11 +205,13 @@ impl UpdateForm {
             .iter()
             .chain(&update.possibly_affected_instances)
             .map(|group| (group.action, &group.node_id, group.instance_ids.len(), &group.reason));
+        let side_effects = SideEffects::of(&update);
         let shown = json!([
             request.2,
             update.old_blueprint_id,
             update.old_inputs,
-            Vec::from_iter(effect)
+            Vec::from_iter(effect),
+            side_effects.identity()
         ]);
         let fingerprint = blake3::hash(shown.to_string().as_bytes()).to_string();
         let nodes = visitor
@@ -195,13 +226,14 @@ impl UpdateForm {
             file_changes: render_file_changes(visitor, &update.old_blueprint_id, &update.new_blueprint_id).await,
             update,
             nodes,
+            side_effects,
             fingerprint,
             request: self.request(fields, inputs, false),
         })
     }
 
     fn render(&self, visitor: &Visitor, fields: &FormData, preview: Option<&Preview>, error: Option<&str>) -> Page {
-        let request = preview.map(|preview| preview.request.clone());
+        let request = preview.map(Preview::request_as_command);
         let main = html! {
             (visitor.breadcrumbs("deployments", Some(&self.deployment.display_name)))
             div.head { div {
@@ -228,6 +260,7 @@ impl UpdateForm {
                     }
                     @if let Some(preview) = preview {
                         (render_affected(preview))
+                        (preview.side_effects.html())
                         (render_changes(preview, &self.deployment))
                         (preview.file_changes)
                     }
@@ -241,7 +274,7 @@ impl UpdateForm {
                     } }
                     label.field {
                         "Always reinstall (optional)"
-                        input name="reinstall_list" value=(fields.get("reinstall_list")) placeholder="Instance IDs";
+                        input name="reinstall_list" value=(fields.get("reinstall_list")) placeholder="Instance or node IDs";
                     }
                     fieldset.field {
                         legend { "Workflow steps" }
@@ -261,10 +294,13 @@ impl UpdateForm {
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let fields = FormData::default();
-    let form = UpdateForm::load(&visitor, &fields).await?;
+    let mut form = UpdateForm::load(&visitor, &fields).await?;
     let mut planned = None;
     // A return needs no entries, so its page opens with the preview.
-    if let Some(inputs) = form.inputs.default_values().filter(|_| form.revert.is_some()) {
+    if form.revert.is_some()
+        && form.inputs.required_count() == 0
+        && let Some(inputs) = form.inputs.parse(&fields)
+    {
         planned = Some(form.preview(&visitor, &fields, &inputs).await);
     }
     Ok(match planned {
@@ -332,9 +368,10 @@ fn render_summary(preview: &Preview) -> Markup {
             parts.push(format!("{} {caption}", pluralize(instances.len(), "instance")));
         }
     }
+    let details = preview.side_effects.summary();
     match parts.is_empty() {
-        true => status_line(StatusIcon::Succeeded, "Preview: no instances are affected.", ""),
-        false => status_line(StatusIcon::Warning, format!("Preview: {}.", parts.join(", ")), ""),
+        true => status_line(StatusIcon::Succeeded, "Preview: no instances are affected.", details),
+        false => status_line(StatusIcon::Warning, format!("Preview: {}.", parts.join(", ")), details),
     }
 }
 
@@ -400,7 +437,9 @@ fn render_confirmation(visitor: &Visitor, preview: &Preview) -> Markup {
                 }
                 ". "
             }
-            @if reinstalled > 0 { (pluralize(reinstalled, "instance")) " will be unavailable during the reinstall. " }
+            @if reinstalled > 0 {
+                "This " strong { "deletes and reinstalls " (pluralize(reinstalled, "instance")) } ". "
+            }
             @if at_risk > 0 { "Up to " (pluralize(at_risk, "instance")) " may be deleted, as listed. " }
             span.dim { "A failed or cancelled update is rolled back, but deleted data is not restored." }
         }
