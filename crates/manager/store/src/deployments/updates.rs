@@ -250,7 +250,8 @@ impl Store {
         let save_state_sql = format!(
             "UPDATE deployment_updates u SET state = 'executing_workflow', former_blueprint_row_id = d.blueprint_row_id,
                 old_blueprint_id = (SELECT id FROM blueprints WHERE row_id = d.blueprint_row_id), old_inputs = d.inputs,
-                plan = $4::jsonb || jsonb_build_object('labels_to_delete', coalesce(u.plan -> 'labels_to_delete', '[]')),
+                plan = $4::jsonb
+                    || jsonb_build_object('labels_to_delete', coalesce(u.plan -> 'labels_to_delete', '[]')),
                 after = $2, difference = $3, steps = $5, node_instances = $6, before = jsonb_build_object(
                     'deployment', to_jsonb(d),
                     'nodes', (SELECT jsonb_agg(to_jsonb(n)) FROM nodes n WHERE n.deployment_row_id = d.row_id),
@@ -376,14 +377,39 @@ pub(crate) const UPDATE_OF_EXECUTION: &str = "FROM deployment_updates u JOIN exe
 pub(crate) const HAS_OTHER_START: &str =
     "(u.state IN ('updating', 'failed') AND (b.id <> u.old_blueprint_id OR d.inputs <> u.old_inputs))";
 
+/// Returns SQL for whether the update with this alias changes labels or schedules.
+fn has_side_effects(update: &str) -> String {
+    format!(
+        "({update}.labels_to_create || {update}.schedules_to_create || {update}.schedules_to_delete
+            || coalesce({update}.plan -> 'labels_to_delete', '[]') <> '[]')"
+    )
+}
+
+/// Returns SQL for whether the changes to labels and schedules, which are computed when the update `u` is requested,
+/// may have become wrong because another update has changed them since.
+fn has_outdated_side_effects() -> String {
+    format!(
+        "(EXISTS (SELECT FROM deployment_updates other JOIN executions x ON x.id = other.execution_id
+                WHERE other.deployment_row_id = d.row_id AND other.state = 'successful' AND x.ended_at > u.created_at
+                    AND {})
+            AND ({} OR b.id <> u.old_blueprint_id OR EXISTS (SELECT FROM jsonb_each(d.inputs) input
+                WHERE e.parameters -> 'inputs' ? input.key AND u.old_inputs -> input.key <> input.value)))",
+        has_side_effects("other"),
+        has_side_effects("u")
+    )
+}
+
 /// Rejects an update that has not started, if it would undo another update that its user has not seen. That is a
-/// resumed update whose deployment has changed, or a queued one that was to keep a blueprint which has been replaced.
+/// resumed update whose deployment has changed, or a queued one that was to keep a blueprint which has been replaced,
+/// or that would leave the wrong labels or schedules.
 /// An update in a group is checked only when its turn comes, so that the other members can still be resumed.
 pub(crate) async fn reject_outdated_update(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
+    let has_outdated_side_effects = has_outdated_side_effects();
     let sql = format!(
         "SELECT u.id, d.id {UPDATE_OF_EXECUTION} AND u.state = 'updating' AND e.status <> 'queued' AND CASE
             WHEN e.resume THEN {HAS_OTHER_START}
-            ELSE b.id <> u.old_blueprint_id AND u.new_blueprint_id = u.old_blueprint_id END"
+            ELSE b.id <> u.old_blueprint_id AND u.new_blueprint_id = u.old_blueprint_id
+                OR {has_outdated_side_effects} END"
     );
     let Some(row) = transaction.read_opt(&sql, &[&id.0]).await? else {
         return Ok(());

@@ -274,7 +274,8 @@ impl UpdateForm {
                     } }
                     label.field {
                         "Always reinstall (optional)"
-                        input name="reinstall_list" value=(fields.get("reinstall_list")) placeholder="Instance or node IDs";
+                        input name="reinstall_list" value=(fields.get("reinstall_list"))
+                            placeholder="Instance or node IDs";
                     }
                     fieldset.field {
                         legend { "Workflow steps" }

@@ -70,3 +70,45 @@ async fn a_queued_update_does_not_bring_back_a_replaced_blueprint() {
     let update: Value = store.resource_get(Resource::UPDATES, &scope(), "to-bp").await.unwrap();
     assert_eq!(update["old_blueprint_id"], "bp");
 }
+
+/// Runs an update that sets one input, and that was requested before all earlier ones ended.
+async fn run_update(server: &TestDatabase, store: &Store, input: &str, labels: Value) -> Result<(), StoreError> {
+    let mut start = empty_update_start();
+    start.sections["inputs"] = json!({"env": "prod", "release": 1});
+    let id = ExecutionId(Uuid::now_v7());
+    let mut update = NewUpdate {
+        id: id.to_string(),
+        old_inputs: json!({"env": "test", "release": 1}),
+        ..new_update(&start)
+    };
+    update.side_effects.labels = serde_json::from_value(labels).unwrap();
+    let execution = NewExecution {
+        parameters: json!({"inputs": {input: "new"}}),
+        ..new_execution(id)
+    };
+    store.update_create(&update, Some(&execution)).await.unwrap();
+    let backdate = "UPDATE deployment_updates SET created_at = '2000-01-01'";
+    server.connect().await.batch_execute(backdate).await.unwrap();
+    let claim = store.execution_claim(id, 0, "node1", "hash").await.unwrap().unwrap();
+    let started = store.update_start(&claim, &start).await;
+    store.update_end(&claim, true).await.unwrap();
+    store
+        .execution_finish(&claim, ExecutionStatus::Terminated, None, &[])
+        .await
+        .unwrap();
+    started
+}
+
+#[tokio::test]
+async fn a_queued_update_does_not_leave_the_label_of_an_earlier_one() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    create_deployment(&store).await;
+    let label = |value: &str| json!([{"key": "env", "value": value}]);
+    run_update(&server, &store, "env", label("prod")).await.unwrap();
+    for labels in [label("stage"), json!([])] {
+        let error = run_update(&server, &store, "env", labels).await.unwrap_err();
+        assert!(error.to_string().contains("Start a new update"), "{error}");
+    }
+    run_update(&server, &store, "release", json!([])).await.unwrap();
+}
