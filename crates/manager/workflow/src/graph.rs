@@ -292,12 +292,19 @@ impl Graph {
         self.tasks.iter().any(|task| task.removed_instance().is_some())
     }
 
-    /// Returns the instances whose `create` operation the graph runs.
+    /// Returns the instances whose `create` operation the graph runs, or whose install it is already undoing in a
+    /// lifecycle retry. The latter need not have that operation.
     pub(crate) fn created_instances(&self) -> impl Iterator<Item = &str> {
-        self.tasks.iter().filter_map(|task| match &task.kind {
+        let is_retried_install = |task: &&Task| match &task.kind {
+            TaskKind::Subgraph(subgraph) => subgraph.lifecycle == Some(Lifecycle::Install) && subgraph.retry_number > 0,
+            _ => false,
+        };
+        let retries = BTreeSet::from_iter(self.tasks.iter().filter(is_retried_install).map(|task| task.id));
+        self.tasks.iter().filter_map(move |task| match &task.kind {
             TaskKind::Operation(call) if call.operation.strip_prefix(LIFECYCLE) == Some(".create") => {
                 Some(call.instance.as_str())
             }
+            _ if task.parent.is_some_and(|parent| retries.contains(&parent)) => task.removed_instance(),
             _ => None,
         })
     }

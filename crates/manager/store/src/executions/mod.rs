@@ -198,7 +198,7 @@ impl Store {
             &["failed", "rescheduled"]
         };
         // The operations' retry counts are reset. Plugin workflows store the count under a different name,
-        // `current_retries`.
+        // `current_retries`. An ignored failure in a finished subgraph never runs again, and later phases depend on it.
         let reset = "WITH reset AS (UPDATE operations o SET state = 'pending', error = NULL, ended_at = NULL,
                 parameters = CASE
                 WHEN o.parameters ? 'retry_number'
@@ -211,6 +211,9 @@ impl Store {
                     SELECT 1 FROM operations later
                     WHERE later.tasks_graph_id = g.id
                         AND later.parameters ->> 'retried_task' IN (o.id::text, o.parameters ->> 'parent'))
+                AND NOT EXISTS (
+                    SELECT 1 FROM operations parent WHERE parent.tasks_graph_id = g.id
+                        AND parent.state = 'succeeded' AND parent.id::text = o.parameters ->> 'parent')
             RETURNING o.type, before.state)
             UPDATE executions SET finished_operations = finished_operations - (
                 SELECT count(*) FROM reset WHERE type = 'RemoteWorkflowTask' AND state = 'failed') WHERE id = $1";

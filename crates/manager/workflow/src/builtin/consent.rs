@@ -30,7 +30,11 @@ impl Consent {
     /// Returns the consent of a request that names these instances.
     pub(super) fn for_named(topology: &Topology, named: &[&str]) -> Self {
         let named = BTreeSet::from_iter(topology.contained(named));
-        let is_withheld = |id: &&str| !named.contains(id) && !is_disposable(topology, id) && has_resource(topology, id);
+        Self::only_for(topology, |id| named.contains(id) || is_disposable(topology, id))
+    }
+
+    fn only_for(topology: &Topology, is_covered: impl Fn(&str) -> bool) -> Self {
+        let is_withheld = |id: &&str| !is_covered(id) && has_resource(topology, id);
         let mut consent = Self::default();
         for id in topology.instance_ids().filter(is_withheld) {
             consent.withheld.insert(id.to_owned());
@@ -193,6 +197,8 @@ impl Program {
                 let planner = PhasePlanner::new(parameters, completed, difference.unwrap_or(&empty));
                 of_update(&planner, topology)
             }
+            // With the label, a lifecycle retry could delete an earlier execution's resource, which no preview lists.
+            Kind::Install => Consent::only_for(topology, |_| false),
             _ => Consent::for_named(topology, &[]),
         }
     }

@@ -6,7 +6,10 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::consent::{self, has_resource};
-use super::{PendingChanges, Phase, PlanError, VERIFY, check, is_set, reinstall, require_installed, uninstall_all};
+use super::{
+    PendingChanges, Phase, PlanError, REINSTALL_REMAINING, VERIFY, check, is_set, reinstall, require_installed,
+    uninstall_all,
+};
 use crate::graph::{Graph, IdSource, OnFailure};
 use crate::lifecycle::{InstanceAction, build_lifecycle_graph, heal};
 use crate::topology::Topology;
@@ -30,7 +33,7 @@ pub(super) fn named_instance(parameters: &Value) -> Option<&str> {
 
 pub(super) fn phases(parameters: &Value) -> Vec<&'static str> {
     if is_set(parameters, "force_reinstall") {
-        return vec![REINSTALL_UNINSTALL, REINSTALL_INSTALL, VERIFY];
+        return vec![REINSTALL_UNINSTALL, REINSTALL_INSTALL, REINSTALL_REMAINING, VERIFY];
     }
     let check = (!is_turned_off(parameters, "check_status")).then_some(CHECK);
     let repairs = [
@@ -38,6 +41,7 @@ pub(super) fn phases(parameters: &Value) -> Vec<&'static str> {
         REINSTALL_UNINSTALL,
         REINSTALL_INSTALL,
         HEAL_COMPOSITION,
+        REINSTALL_REMAINING,
         VERIFY,
     ];
     check.into_iter().chain(repairs).collect()
@@ -104,6 +108,11 @@ pub(super) fn graph(
             failed.retain(|id| planner.has_failed_to_heal(id) && topology.is_composition(id));
             failed.retain(|id| !uninstalled.contains(id));
             build_lifecycle_graph(topology, &failed, InstanceAction::Keep, OnFailure::Retry, ids, heal)
+        }
+        REINSTALL_REMAINING => {
+            let remaining = reinstall::install_remaining(topology, &planner.uninstalled(), ids);
+            // The verification reports a failed `delete` together with all other problems.
+            remaining.or_else(|error| planner.verify().and(Err(error)))
         }
         _ => planner.verify().map(|()| Graph::default()),
     }

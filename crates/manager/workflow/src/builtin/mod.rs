@@ -44,6 +44,8 @@ const MODULE: &str = "cloudify.plugins.workflows.";
 const UPDATE: &str = "update";
 /// The last phase of a workflow that repairs what it can. It has no tasks, and its planning fails if something is left.
 const VERIFY: &str = "verify";
+/// Installs the instances whose `delete` has succeeded only after a resume.
+const REINSTALL_REMAINING: &str = "reinstall-remaining";
 
 /// A workflow of a deployment, with the parameters of an execution.
 #[derive(Debug, Clone, PartialEq)]
@@ -241,7 +243,9 @@ impl Program {
     /// Returns the names of the phases, in order.
     fn phases(&self) -> Vec<&str> {
         match self.kind {
-            Kind::Reinstall if self.flag("ignore_failure") => vec!["reinstall-uninstall", "reinstall-install", VERIFY],
+            Kind::Reinstall if self.flag("ignore_failure") => {
+                vec!["reinstall-uninstall", "reinstall-install", REINSTALL_REMAINING]
+            }
             Kind::Reinstall => vec!["reinstall-uninstall", "reinstall-install"],
             Kind::Restart => vec!["stop", "start"],
             Kind::Heal => heal::phases(&self.call.parameters),
@@ -310,7 +314,7 @@ impl Program {
                 Ok(graph.keeping_shared_deployments(|_| true))
             }
             Kind::Reinstall if completed.len() == 1 => reinstall::install_deleted(topology, &selected(), ids),
-            Kind::Reinstall => reinstall::require_deleted(topology, selected()).map(|()| Graph::default()),
+            Kind::Reinstall => reinstall::install_remaining(topology, &selected(), ids),
             Kind::Rollback if is_first => {
                 let mut incomplete = selected();
                 incomplete.retain(|id| INCOMPLETE_STATES.contains(&topology.state_of(id)));

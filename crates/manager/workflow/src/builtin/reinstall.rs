@@ -57,6 +57,18 @@ pub(super) fn require_deleted<'i>(
     )))
 }
 
+/// Plans the install of the uninstalled instances that [`install_deleted`] has left out. The planning fails until their
+/// `delete` has succeeded, so the graph is first stored after the resume that achieves this.
+pub(super) fn install_remaining(
+    topology: &Topology,
+    uninstalled: &[&str],
+    ids: &mut dyn IdSource,
+) -> Result<Graph, PlanError> {
+    let mut remaining = uninstalled.to_vec();
+    remaining.retain(|id| topology.state_of(id) != "started");
+    install_all(topology, &remaining, ids)
+}
+
 /// Plans the install of the selected instances, except for those that are not deleted or depend on such an instance.
 pub(super) fn install_deleted(
     topology: &Topology,
