@@ -41,7 +41,7 @@ fn run_update(components: &[&str], changed: &[&str], fail: &dyn Fn(&str) -> bool
         started: instance_ids(&NAMES),
         ..UpdateDiff::default()
     };
-    let program = Program::update(json!({"skip_drift_check": !changed.is_empty()}));
+    let program = Program::update(json!({"skip_drift_check": !changed.is_empty(), "allow_reinstall": true}));
     let mut completed = Vec::new();
     let mut ids = Ids(0);
     let mut log = RunLog::default();
@@ -54,8 +54,13 @@ fn run_update(components: &[&str], changed: &[&str], fail: &dyn Fn(&str) -> bool
             },
             NextAction::Graph(name) => {
                 let topology = decode_topology(&nodes, &instances);
-                let graph = program.graph(&completed, &topology, &mut ids).unwrap();
-                run_phase(&name, graph, &mut instances, &mut ids, fail, &mut log)
+                match program.graph(&completed, &topology, &mut ids) {
+                    Ok(graph) => run_phase(&name, graph, &mut instances, &mut ids, fail, &mut log),
+                    Err(rejection) => Phase {
+                        outcome: GraphOutcome::Failed(rejection.to_string()),
+                        ..Phase::succeeded(name)
+                    },
+                }
             }
         };
         completed.push(phase);
@@ -201,7 +206,7 @@ proptest! {
                 name: "heal".into(),
                 plugin: "default_workflows".into(),
                 function: "cloudify.plugins.workflows.auto_heal_reinstall_node_subgraph".into(),
-                parameters: json!({}),
+                parameters: json!({"allow_reinstall": true}),
             };
             let (nodes, instances) = chain(&components);
             run_program(call, &nodes, instances, fail)

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod composition;
+mod consent;
 mod golden;
 mod lifecycle;
 mod retry;

@@ -2,7 +2,8 @@
 
 use conclave_types::OperationState;
 use conclave_workflow::{
-    Engine, Failure, FailureKind, Graph, GraphOutcome, OnFailure, Program, Settings, Task, TaskKind, WorkflowCall,
+    Consent, Engine, Failure, FailureKind, Graph, GraphOutcome, OnFailure, Program, Settings, Task, TaskKind,
+    WorkflowCall,
 };
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -58,8 +59,8 @@ impl FakeDatabase {
             },
             settings,
         );
-        if engine.needs_topology() && !self.is_protected {
-            engine.set_topology(decode_topology(&self.nodes, &self.instances), &mut self.ids);
+        if engine.retries_lifecycles() && !self.is_protected {
+            engine.enable_lifecycle_retries(decode_topology(&self.nodes, &self.instances), Consent::default());
         }
         engine
     }
@@ -129,7 +130,7 @@ impl FakeDatabase {
         {
             (task.state, task.failure) = (OperationState::Pending, None);
             if let TaskKind::Operation(call) = &mut task.kind {
-                (call.retry_number, call.is_reset) = (0, true);
+                call.retry_number = 0;
             }
         }
     }
@@ -193,7 +194,10 @@ fn ignored_timeout_is_recognized_by_its_flag_also_after_a_failover() {
         let change = changes.iter().rfind(|change| change.task == stored.id).unwrap();
         stored.state = change.state;
         stored.has_unknown_outcome = change.error.as_ref().unwrap()["is_timeout"] == true;
-        assert_eq!(database.engine(0).unknown_outcomes().contains("bed_1"), is_outcome_unknown);
+        assert_eq!(
+            database.engine(0).unknown_outcomes().contains("bed_1"),
+            is_outcome_unknown
+        );
     }
 }
 
@@ -251,41 +255,16 @@ fn failed_uninstall_lifecycle_is_retried_from_the_current_state() {
 }
 
 #[test]
-fn resumed_install_cleans_up_the_incomplete_operation_first() {
-    for (failing, cleanup) in [("create", "delete"), ("start", "stop")] {
-        let mut database = FakeDatabase::new("install", "uninitialized", two_node_deployment());
-        let failing = format!("bed_1:{failing}");
-        let fails = |name: &str, before: usize| name == failing && before == 0;
-        assert!(matches!(database.run(0, fails, &[]), GraphOutcome::Failed(_)));
+fn resumed_install_only_repeats_the_failed_operation() {
+    for failing in ["bed_1:create", "bed_1:start"] {
+        let mut database = FakeDatabase::new("install", "uninitialized", rows(&[("bed", &ALL)], &[]));
+        let fails_once = |name: &str, before: usize| name == failing && before == 0;
+        assert!(matches!(database.run(0, fails_once, &[]), GraphOutcome::Failed(_)));
         database.resume();
-        database.attempts.clear();
-        // The cleanup may fail too, and its manager may crash.
-        let outcome = database.run(0, |name, _| name == format!("bed_1:{cleanup}"), &[1]);
-        assert_eq!(outcome, GraphOutcome::Succeeded);
-        assert_eq!(database.attempts[..2], [format!("bed_1:{cleanup}"), failing.clone()]);
-        let rollback_events = database
-            .events
-            .iter()
-            .filter(|event| *event == "Rolling back prior to resuming install");
-        assert_eq!(rollback_events.count(), 1);
-        assert!(
-            database
-                .events
-                .contains(&"Finished rolling back, now resuming install".to_owned())
-        );
-        assert!(database.instances.iter().all(|instance| instance["state"] == "started"));
+        assert_eq!(database.run(0, fails_once, &[1]), GraphOutcome::Succeeded);
+        assert_eq!(database.attempts, ["bed_1:create", failing, "bed_1:start"]);
+        assert_eq!(database.instances[0]["state"], "started");
     }
-    let mut database = FakeDatabase::new("install", "uninitialized", rows(&[("bed", &["create"])], &[]));
-    assert!(matches!(
-        database.run(0, |_, before| before == 0, &[]),
-        GraphOutcome::Failed(_)
-    ));
-    database.resume();
-    assert_eq!(database.run(0, |_, _| false, &[]), GraphOutcome::Succeeded);
-    assert_eq!(
-        database.attempts, ["bed_1:create"; 2],
-        "the node has no cleanup operation"
-    );
 }
 
 #[test]

@@ -149,9 +149,6 @@ impl World {
         if let Some(reason) = failure {
             return Ok(ended(GraphOutcome::Failed(reason), &engine));
         }
-        if engine.needs_topology() {
-            engine.set_topology(self.topology(), &mut self.ids);
-        }
         let mut running: Vec<OperationId> = Vec::new();
         loop {
             let step = engine.advance(self.now, &mut self.ids);
@@ -273,7 +270,7 @@ impl World {
             {
                 (task.state, task.failure) = (OperationState::Pending, None);
                 if let TaskKind::Operation(call) = &mut task.kind {
-                    (call.retry_number, call.execute_after_ms, call.is_reset) = (0, 0, true);
+                    (call.retry_number, call.execute_after_ms) = (0, 0);
                 }
             }
         }
@@ -284,7 +281,7 @@ impl World {
     }
 }
 
-/// Returns the lifecycle that a task belongs to. The cleanup before a resumed install belongs to none.
+/// Returns the lifecycle that a task belongs to.
 fn lifecycle(tasks: &[Task], task: &Task) -> Option<Lifecycle> {
     let parent = tasks.iter().find(|parent| Some(parent.id) == task.parent)?;
     match &parent.kind {

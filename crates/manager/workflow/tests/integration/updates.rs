@@ -182,8 +182,13 @@ impl Deployment {
                 _ => {
                     let topology = decode_topology(&self.nodes, &self.instances);
                     let mut run_log = RunLog::default();
-                    let graph = program.graph(&completed, &topology, &mut ids).unwrap();
-                    let phase = run_phase(&name, graph, &mut self.instances, &mut ids, fail, &mut run_log);
+                    let phase = match program.graph(&completed, &topology, &mut ids) {
+                        Ok(graph) => run_phase(&name, graph, &mut self.instances, &mut ids, fail, &mut run_log),
+                        Err(rejection) => Phase {
+                            outcome: GraphOutcome::Failed(rejection.to_string()),
+                            ..Phase::succeeded(&name)
+                        },
+                    };
                     self.attempts.append(&mut run_log.attempts);
                     phase
                 }
@@ -310,7 +315,9 @@ fn changed_instance_is_updated_or_reinstalled_with_its_contents() {
         "app_1:create",
         "app_1:establish",
     ];
-    assert_eq!(run(&[], json!({}), &|_| false).1, reinstall);
+    let allowed = json!({"allow_reinstall": true});
+    assert_eq!(run(&[], allowed, &|_| false).1, reinstall);
+    assert!(run(&[], json!({}), &|_| false).1.is_empty());
     assert!(run(&[], json!({"skip_reinstall": true}), &|_| false).1.is_empty());
     let listed = json!({"skip_reinstall": true, "reinstall_list": ["app_1"]});
     assert_eq!(
@@ -324,7 +331,7 @@ fn changed_instance_is_updated_or_reinstalled_with_its_contents() {
     );
     assert_eq!(run(&update, json!({"force_reinstall": true}), &|_| false).1, reinstall);
     let fails = |attempt: &str| attempt == "host_1:preupdate";
-    let (outcome, attempts) = run(&update, json!({}), &fails);
+    let (outcome, attempts) = run(&update, json!({"reinstall_on_failure": true}), &fails);
     assert_eq!(
         (outcome, &attempts[1..]),
         (GraphOutcome::Succeeded, reinstall.map(str::to_owned).as_slice())
@@ -332,10 +339,8 @@ fn changed_instance_is_updated_or_reinstalled_with_its_contents() {
     let (outcome, _) = run(&update, json!({"skip_reinstall": true}), &fails);
     let expected = "skip_reinstall prevents reinstalling them: host_1";
     assert!(matches!(outcome, GraphOutcome::Failed(reason) if reason.contains(expected)));
-    assert_eq!(
-        run(&["check_drift"], json!({"skip_drift_check": true}), &|_| false).1,
-        reinstall
-    );
+    let unchecked = json!({"skip_drift_check": true, "allow_reinstall": true});
+    assert_eq!(run(&["check_drift"], unchecked, &|_| false).1, reinstall);
 }
 
 /// Updates an instance that has these operations and reads a changed input. Its drift check finds nothing.
@@ -396,11 +401,12 @@ fn a_changed_input_is_applied_or_fails_the_update_and_no_failure_reinstalls_with
 fn an_input_that_no_operation_can_apply_needs_a_decision() {
     let run = |parameters: Value| update_input(&["check_drift"], &[], false, &parameters);
     let (outcome, attempts) = run(json!({}));
-    assert!(matches!(outcome, GraphOutcome::Failed(reason) if reason.contains("--reinstall-list app_1")));
+    assert!(matches!(outcome, GraphOutcome::Failed(reason) if reason.contains("-r app_1")));
     assert_eq!(attempts, [""; 0]);
     for (parameters, last_attempt) in [
         (json!({"skip_reinstall": true}), "app_1:check_drift"),
         (json!({"force_reinstall": true}), "app_1:create"),
+        (json!({"allow_reinstall": true}), "app_1:create"),
         (json!({"reinstall_list": ["app_1"]}), "app_1:create"),
     ] {
         let (outcome, attempts) = run(parameters);
@@ -414,7 +420,7 @@ fn a_drift_check_never_cancels_a_change_of_the_blueprint() {
     let mut blueprint = blueprint(&[], &[]);
     blueprint.nodes.insert("rule", vec!["create", "delete", "check_drift"]);
     let mut deployment = Deployment::new(blueprint.clone(), blueprint, &["rule"]);
-    let outcome = deployment.run(&json!({}), &|_| false, ALL_PHASES);
+    let outcome = deployment.run(&json!({"allow_reinstall": true}), &|_| false, ALL_PHASES);
     assert_eq!(outcome, Some(GraphOutcome::Succeeded));
     assert_eq!(
         deployment.attempts,
@@ -461,7 +467,8 @@ fn failed_update_is_rolled_back() {
     let (old, new) = old_and_new_blueprint();
     let mut deployment = Deployment::new(old.clone(), new, &["host"]);
     let fails = |attempt: &str| attempt == "cache_1:create";
-    let Some(GraphOutcome::Failed(reason)) = deployment.run(&json!({}), &fails, ALL_PHASES) else {
+    let allowed = json!({"allow_reinstall": true});
+    let Some(GraphOutcome::Failed(reason)) = deployment.run(&allowed, &fails, ALL_PHASES) else {
         panic!("the workflow must fail")
     };
     assert!(
@@ -644,7 +651,8 @@ fn blueprints() -> impl Strategy<Value = Blueprint> {
 }
 
 const OPTIONAL_OPERATIONS: [&str; 4] = ["check_drift", "check_status", "heal", "update"];
-const OPTIONS: [&str; 7] = [
+const OPTIONS: [&str; 8] = [
+    "allow_reinstall",
     "skip_reinstall",
     "force_reinstall",
     "skip_drift_check",
@@ -715,7 +723,7 @@ proptest! {
     ) {
         let both: Vec<&str> = old.nodes.keys().filter(|name| new.nodes.contains_key(*name)).copied().collect();
         let changed: Vec<&str> = both.get(changed).copied().into_iter().collect();
-        let parameters = json!({"install_first": install_first});
+        let parameters = json!({"install_first": install_first, "allow_reinstall": true});
         let count = std::cell::Cell::new(0);
         let fail = |_: &str| count.replace(count.get() + 1) == failing;
         let mut deployment = Deployment::new(old.clone(), new.clone(), &changed);

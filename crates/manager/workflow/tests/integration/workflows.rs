@@ -323,10 +323,7 @@ fn heal_reinstalls_unhealable_instance_with_its_contents() {
     let GraphOutcome::Failed(reason) = outcome else {
         panic!("the workflow must fail")
     };
-    assert_eq!(
-        reason,
-        "allow_reinstall is false, but would need to reinstall instances: app_1, host_1"
-    );
+    assert!(reason.contains("would delete: host_1, app_1"), "{reason}");
 }
 
 #[test]

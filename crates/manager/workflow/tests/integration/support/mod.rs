@@ -1,5 +1,8 @@
 //! Helpers that build deployments and run workflows without a manager.
 
+pub mod executor;
+pub mod scenario;
+
 use conclave_types::OperationId;
 use conclave_workflow::rows::{Node, NodeInstance};
 use conclave_workflow::{
