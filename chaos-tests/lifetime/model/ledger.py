@@ -35,7 +35,7 @@ class Request:
     """A user's request, which may destroy the resources of instances whose IDs have one of these prefixes."""
 
     destroys: tuple[str, ...]
-    # A rollback or a resume may also destroy the resources that were created after this time.
+    # A rollback may also destroy the resources that were created after this time.
     undoes_since: float = math.inf
     starts: dict[tuple[str, str], Call] = field(default_factory=dict)
 

@@ -94,7 +94,7 @@ def update(step: Context) -> None:
         old_servers = set(ledger.tracked(name, "server"))
         requested_at = time.time()
         with ledger.requested(name, Request(("server",))):
-            body = {"inputs": {"image": step.world.clients.new_value()}}
+            body = {"inputs": {"image": step.world.clients.new_value()}, "allow_reinstall": True}
             started = user.send(f"POST /deployment-updates/{name}/update/initiate", body).json()
             succeeded = user.finish(Execution(started["execution_id"], name, requested_at))
         if not succeeded:
@@ -139,7 +139,7 @@ def cancel_and_resume(step: Context) -> None:
             cancel_soon(step, execution)
             succeeded = user.finish(execution, is_cancelled=True)
         if not succeeded:
-            with ledger.requested(name, Request((), undoes_since=execution.requested_at)):
+            with ledger.requested(name, Request(())):
                 response = user.send(f"POST /executions/{execution.id}", {"action": "force-resume"}, (400, 409))
                 step.world.report.count("request resume", response.ok)
                 if not user.finish(execution):

@@ -50,7 +50,7 @@ async fn no_workflow_or_request_removes_anything_from_a_protected_deployment() {
 
     let delete = json!({"operation": "cloudify.interfaces.lifecycle.delete"});
     let removing = [
-        ("heal", json!({})),
+        ("heal", json!({"allow_reinstall": true})),
         ("heal", json!({"force_reinstall": true})),
         ("scale", json!({"scalable_entity_name": "db", "delta": -1})),
         ("rollback", json!({"full_rollback": true})),
@@ -76,7 +76,7 @@ async fn no_workflow_or_request_removes_anything_from_a_protected_deployment() {
     for (request, body) in [
         (
             "POST /deployment-updates/shop/update/initiate",
-            json!({"inputs": {"size": 2}}),
+            json!({"inputs": {"size": 2}, "allow_reinstall": true}),
         ),
         ("DELETE /deployments/shop?force=true", Value::Null),
         ("DELETE /deployments/environment?force=true&recursive=true", Value::Null),
@@ -303,7 +303,7 @@ async fn a_protection_that_is_set_during_an_update_stops_it_and_survives_the_rol
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resumed_install_deletes_the_failed_instance_only_without_the_protection() {
+async fn a_resumed_install_runs_no_delete_with_or_without_the_protection() {
     let test = TestCluster::shared().await;
     let api = test.api(1);
     let blueprint = "
@@ -334,6 +334,6 @@ node_templates:
         api.succeed(&install["id"]).await;
         assert_eq!(api.instances(deployment, "db").await[0]["state"], "started");
         let log = api.log(&install).await;
-        assert_eq!(log.contains("deleting the data"), !is_protected, "{deployment}: {log}");
+        assert!(!log.contains("deleting the data"), "{deployment}: {log}");
     }
 }

@@ -76,7 +76,9 @@ async fn a_failed_update_can_resume_only_until_another_one_changes_the_deploymen
         json!({"blueprint_id": "with-database"}),
         json!({"inputs": {"note": "new"}}),
     ] {
-        let update = api.send(UPDATE, json!({"inputs": {"port": 80}})).await;
+        let update = api
+            .send(UPDATE, json!({"inputs": {"port": 80}, "allow_reinstall": true}))
+            .await;
         let failed = api.finish(&update["execution_id"]).await;
         api.send(&control(&failed), resume.clone()).await;
         let repeated = api.finish(&failed["id"]).await;

@@ -9,6 +9,7 @@ mod component_changes;
 mod component_consent;
 pub(crate) mod composition;
 mod consul;
+mod deletion_consent;
 mod deletion_protection;
 mod deployment_health;
 mod deployments;

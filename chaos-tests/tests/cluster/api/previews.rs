@@ -83,11 +83,7 @@ async fn every_built_in_workflow_previews_what_it_deletes() {
         ("uninstall", json!({"node_ids": ["rule"]}), &["remove rule"]),
         ("reinstall", json!({"node_ids": ["db"]}), &["reinstall db"]),
         ("heal", json!({}), &[]),
-        (
-            "heal",
-            json!({"node_instance_id": db}),
-            &["reinstall db", "reinstall vm"],
-        ),
+        ("heal", json!({"node_instance_id": db}), &["reinstall db"]),
         (
             "scale",
             json!({"scalable_entity_name": "vm", "delta": 1}),
@@ -180,7 +176,10 @@ async fn a_skipped_change_stays_pending_until_an_update_applies_it() {
     let failed = format!("/executions/{}", failed["execution_id"].as_str().unwrap());
     assert_eq!(api.get(&failed).await["can_resume"], true);
 
-    let started = update(&api, json!({})).await;
+    let request = "POST /deployment-updates/app/update/initiate";
+    api.assert_rejected(request, json!({}), &["400", "only a reinstall"])
+        .await;
+    let started = update(&api, json!({"allow_reinstall": true})).await;
     assert_eq!(
         entries(&started, "affected_instances"),
         set(&["add extra", "reinstall rule"])

@@ -161,24 +161,18 @@ async fn executions_report_progress_and_resume_after_failures() {
     assert_eq!(fixture.wait_for_end(&failed).await["status"], "failed");
     let once = ["create", "configure", "start"];
     assert_eq!(fixture.take_journal(), [&once[..], &["stop", "delete"], &once].concat());
-    // Resuming also resets the lifecycle's retries. The failed `start` is rolled back first.
+    // Resuming also resets the lifecycle's retries. The failed `start` is repeated first.
     cfy.assert_output(&["executions", "resume", &failed], &["Resuming execution"]);
     assert_eq!(fixture.wait_for_end(&failed).await["status"], "failed");
-    let after_resume = [&["stop", "start", "stop", "delete"], &once[..]].concat();
+    let after_resume = [&["start", "stop", "delete"], &once[..]].concat();
     assert_eq!(fixture.take_journal(), after_resume);
     fixture.set_failing("start", false);
     cfy.assert_output(&["executions", "resume", &failed], &["Resuming execution"]);
     let finished = fixture.wait_for_end(&failed).await;
-    assert_eq!(fixture.take_journal(), ["stop", "start"]);
+    assert_eq!(fixture.take_journal(), ["start"]);
     assert_eq!(
         (&finished["status"], &finished["total_operations"]),
         (&json!("terminated"), &finished["finished_operations"])
     );
-    cfy.assert_output(
-        &["events", "list", &failed],
-        &[
-            "Attempting to re-run node lifecycle",
-            "Finished rolling back, now resuming install",
-        ],
-    );
+    cfy.assert_output(&["events", "list", &failed], &["Attempting to re-run node lifecycle"]);
 }

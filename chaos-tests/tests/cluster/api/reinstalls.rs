@@ -94,7 +94,7 @@ async fn every_reinstall_uninstalls_with_the_installed_values() {
             skip_reinstall(&api, "medium").await;
             skip_reinstall(&api, "narrow").await;
             let execution = match workflow {
-                "update" => update(&api, json!({})).await,
+                "update" => update(&api, json!({"allow_reinstall": true})).await,
                 "reinstall" => api.run("app", workflow, json!({"node_ids": ["rule"]})).await,
                 _ => api.run("app", workflow, json!({"node_instance_id": id})).await,
             };
@@ -114,7 +114,7 @@ async fn python_code_reads_the_installed_properties_of_its_node() {
     api.upload("app", &blueprint, &files).await;
     api.send("PUT /deployments/app", json!({"blueprint_id": "app"})).await;
     api.run("app", "install", json!({})).await;
-    let execution = update(&api, json!({"inputs": {"range": "narrow"}})).await;
+    let execution = update(&api, json!({"inputs": {"range": "narrow"}, "allow_reinstall": true})).await;
     assert_eq!(calls(&api, &execution).await, REPLACEMENT);
 }
 
@@ -123,7 +123,8 @@ async fn a_rollback_removes_the_new_resource_and_an_uninstall_uses_the_current_v
     let test = TestCluster::shared().await;
     let api = test.api(1);
     install(&api, false).await;
-    let failed = update(&api, json!({"inputs": {"range": "narrow", "fails": "start narrow"}})).await;
+    let inputs = json!({"range": "narrow", "fails": "start narrow"});
+    let failed = update(&api, json!({"inputs": inputs, "allow_reinstall": true})).await;
     let rollback = ["unlink narrow narrow", "delete narrow narrow", "create wide wide"];
     let mut logged = calls(&api, &failed).await;
     assert_eq!(logged[..3], REPLACEMENT);
@@ -147,7 +148,7 @@ async fn a_change_after_the_create_of_a_failed_install_stays_pending() {
     update(&api, json!({"inputs": {"range": "narrow", "fails": "none"}})).await;
     assert_eq!(rule(&api).await["system_properties"]["pending_reinstall"], true);
     api.run("app", "install", json!({})).await;
-    let execution = update(&api, json!({})).await;
+    let execution = update(&api, json!({"allow_reinstall": true})).await;
     assert_eq!(calls(&api, &execution).await, REPLACEMENT);
 }
 
@@ -183,7 +184,7 @@ async fn installed_values_that_name_a_deleted_secret_give_way_to_the_current_one
     api.run("app", "install", json!({})).await;
     skip_reinstall(&api, "narrow").await;
     api.send("DELETE /secrets/range", Value::Null).await;
-    let execution = update(&api, json!({})).await;
+    let execution = update(&api, json!({"allow_reinstall": true})).await;
     assert!(
         calls(&api, &execution)
             .await

@@ -73,11 +73,11 @@ async fn changed_inputs_are_applied_although_no_drift_is_reported() {
         }
     }
 
-    let without_update = BLUEPRINT.replace("update: {", "pull: {");
+    let without_update = BLUEPRINT.replace("update: {", "delete: {");
     api.deploy("fixed", &without_update, FILES).await;
     api.run("fixed", "install", json!({})).await;
     let request = "POST /deployment-updates/fixed/update/initiate";
-    api.assert_rejected(request, resize("large"), &["400", "have no update operation"])
+    api.assert_rejected(request, resize("large"), &["400", "only a reinstall can apply"])
         .await;
     assert_eq!(
         api.get("/deployments/fixed").await["inputs"]["settings"]["size"],
@@ -132,7 +132,8 @@ async fn a_failed_update_operation_reinstalls_only_with_consent() {
         is_reinstalled
     };
     assert!(reinstalls("bad-2", Some(true)).await);
-    cfy.assert_output(&["config", "update", "reinstall_on_update_failure=true"], &[]);
+    let label = "csys-allow-reinstall:module";
+    cfy.assert_output(&["deployments", "labels", "add", label, "app"], &[]);
     assert!(reinstalls("bad-3", None).await);
     assert!(!reinstalls("bad-4", Some(false)).await);
 }

@@ -161,7 +161,7 @@ pub(crate) async fn check_updates(test: TestCluster) {
     );
     cfy.assert_fails(
         &update_args(&["new", "-r", "nobody"]),
-        "dep has no node instance nobody",
+        "dep has no node instance or node nobody",
     );
     cfy.assert_fails(&update_args(&["new", "-i", "colour=red"]), "colour");
     let reset = json!({"blueprint_id": "new", "reset_inputs": ["port", "colour"]});
@@ -176,7 +176,7 @@ pub(crate) async fn check_updates(test: TestCluster) {
     assert_eq!(deployment_state(&client).await, new);
     assert_eq!(get(&client, "deployments/dep/outputs").await["outputs"]["made"], "new");
     cfy.assert_output(
-        &["deployments", "update", "dep", "-i", "port=81"],
+        &["deployments", "update", "dep", "-i", "port=81", "-r", "app"],
         &["Deleting node instance", "Successfully updated"],
     );
     let updates = get(&client, "deployment-updates?deployment_id=dep&_sort=-created_at").await;

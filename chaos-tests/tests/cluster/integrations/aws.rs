@@ -53,6 +53,26 @@ impl MockAws {
         assert!(output.status.success(), "{output:?}");
     }
 
+    /// Runs Python code that has an EC2 client as `ec2`, and returns its output.
+    fn with_ec2(&self, code: &str) -> String {
+        let output = Command::new(python_program("moto-5.2.5", "python"))
+            .args(["-c", &format!("import boto3; ec2 = boto3.client('ec2'); {code}")])
+            .env_clear()
+            .envs(&self.environment)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    }
+
+    /// Returns the ID and the state of every machine, including the terminated ones.
+    fn machines(&self) -> String {
+        self.with_ec2(
+            "print(*[machine['InstanceId'] + ' ' + machine['State']['Name'] \
+             for reservation in ec2.describe_instances()['Reservations'] for machine in reservation['Instances']])",
+        )
+    }
+
     /// Lists the AWS resources that exist.
     fn resources(&self) -> Value {
         let output = Command::new(python_program("moto-5.2.5", "python"))
@@ -178,13 +198,36 @@ async fn aws_plugin_creates_updates_and_deletes_resources() {
     let example = std::fs::read_to_string(package_dir().join("../docs/examples/aws/blueprint.yaml")).unwrap();
     let narrowed = example.replace("0.0.0.0/0", "192.0.2.0/24");
     fixture.test.api(1).upload("narrowed", &narrowed, &[]).await;
-    let update = ["deployments", "update", "first", "-b", "narrowed"];
+    let update = ["deployments", "update", "first", "-b", "narrowed", "-r", "http"];
     fixture.cfy.assert_output(&update, &["Successfully updated"]);
     assert_eq!(
         fixture.aws.resources(),
         expected_resources("first-files", "192.0.2.0/24")
     );
+    check_tag_and_heal_keep_the_machine(&fixture, &narrowed).await;
     fixture.uninstall("first", 1).await;
+}
+
+/// The plugin's machine has neither an `update` nor a `heal` operation, so only a reinstall could do either.
+async fn check_tag_and_heal_keep_the_machine(fixture: &Fixture, blueprint: &str) {
+    let Fixture { cfy, test, aws } = fixture;
+    let api = test.api(1);
+    let running = aws.machines();
+    let id = running.strip_suffix(" running").unwrap();
+    let instance = api.column("/node-instances?node_id=machine", "id").await.remove(0);
+    let refusal = format!("would delete: {instance}.");
+
+    let tags = "      Tags: [{ Key: team, Value: search }]\n      agent_config:";
+    api.upload("tagged", &blueprint.replace("      agent_config:", tags), &[])
+        .await;
+    cfy.assert_fails(&["deployments", "update", "first", "-b", "tagged"], &refusal);
+    assert_eq!(aws.machines(), running);
+
+    aws.with_ec2(&format!("ec2.stop_instances(InstanceIds=['{id}'])"));
+    cfy.assert_fails(&["executions", "start", "heal", "-d", "first"], &instance);
+    let heal = api.list("/executions?workflow_id=heal").await.remove(0);
+    assert!(heal["error"].to_string().contains(&refusal), "{heal}");
+    assert_eq!(aws.machines(), format!("{id} stopped"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -237,3 +237,33 @@ async fn operations_and_schedules_outlast_a_sealed_vault() {
     wait_for("the scheduled execution", TIMEOUT, has_started).await;
     test.wait_for_failing_providers(1, 0).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_heal_deletes_nothing_while_its_status_check_cannot_read_a_secret() {
+    let test = TestCluster::in_process(1).await;
+    let api = test.api(1);
+    let vault = MockVault::start().await;
+    vault.register(&api, "vault", "tenant").await;
+    api.send("PUT /secrets/password", reference("vault", "web")).await;
+    let blueprint = r##"
+node_templates:
+  db:
+    type: cloudify.nodes.Root
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        delete: {executor: central_deployment_agent, implementation: "#!/bin/sh\ntrue"}
+      cloudify.interfaces.validation:
+        check_status:
+          executor: central_deployment_agent
+          implementation: "#!/bin/sh\ntrue"
+          inputs: {password: {get_secret: password}}
+"##;
+    api.deploy("app", blueprint, &[]).await;
+    api.run("app", "install", json!({})).await;
+
+    vault.is_sealed.store(true, Ordering::Relaxed);
+    let consent = json!({"allow_reinstall": true});
+    let heal = api.run_failing("app", "heal", consent, "state is unknown").await;
+    let log = api.log(&heal).await;
+    assert!(log.contains("sealed") && !log.contains("Deleting"), "{log}");
+}

@@ -18,7 +18,7 @@ async fn stored_data_is_complete_and_usable() {
         return;
     }
     let test = open_and_check_additions(4).await;
-    check_updates_keep_reinstalling(&test).await;
+    check_removed_setting_gives_no_consent(&test).await;
 }
 
 /// Checks the data of a release up to the kinds that release 4 added, and waits until the upgrade is finalized.
@@ -47,24 +47,32 @@ async fn its_backup_is_restored_on_a_new_machine() {
     restore_recorded_backup(4).await;
 }
 
-async fn check_updates_keep_reinstalling(test: &conclave_chaos_tests::TestCluster) {
-    let doctor_report = || {
-        let config = test.cluster.layout().node(3).config_file();
-        let output = test
-            .cluster
-            .command(3)
-            .args(["doctor", "--config"])
-            .arg(config)
-            .output()
-            .unwrap();
-        String::from_utf8(output.stdout).unwrap()
-    };
+/// A migration stores `reinstall_on_update_failure` in the data of this release. No version since 0.7 reads it.
+async fn check_removed_setting_gives_no_consent(test: &TestCluster) {
+    let stored = test.store().settings_get("workflow").await.unwrap();
+    assert_eq!(stored["reinstall_on_update_failure"].value, true);
     let api = test.api(3);
-    assert_eq!(api.get("/config/reinstall_on_update_failure").await["value"], true);
-    let report = doctor_report();
-    assert!(report.contains("reinstall_on_update_failure=false"), "{report}");
-    api.send("PUT /config/reinstall_on_update_failure", json!({"value": "false"}))
-        .await;
-    let report = doctor_report();
-    assert!(report.contains("only with consent"), "{report}");
+    let settings = api.get("/config").await.to_string();
+    assert!(!settings.contains("reinstall_on_update_failure"), "{settings}");
+
+    let blueprint = r##"
+inputs: {size: {default: 1}}
+node_templates:
+  db:
+    type: cloudify.nodes.Root
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        delete: {executor: central_deployment_agent, implementation: "#!/bin/sh\ntrue"}
+        update:
+          executor: central_deployment_agent
+          implementation: "#!/bin/sh\n[ $size = 1 ]"
+          max_retries: 0
+          inputs: {size: {get_input: size}}
+"##;
+    api.deploy("unconsenting", blueprint, &[]).await;
+    api.run("unconsenting", "install", json!({})).await;
+    let request = "POST /deployment-updates/unconsenting/update/initiate";
+    let update = api.send(request, json!({"inputs": {"size": 2}})).await;
+    let failed = api.finish(&update["execution_id"]).await;
+    assert!(failed["error"].to_string().contains("not reinstalled"), "{failed}");
 }
