@@ -18,6 +18,9 @@ use super::update_preview::Catalog;
 use super::{ImportReport, Result, damaged};
 use crate::{SnapshotError, archive};
 
+const CONSENT_NOTE: &str = "Unlike in Cloudify, `heal` and updates reinstall an instance only with consent. To allow \
+    every reinstall in a deployment, run `cfy deployments labels add csys-allow-reinstall:all DEPLOYMENT`";
+
 /// Reads a snapshot as an import does, in the empty directory `work_dir`. `check_python` explains why a plugin cannot
 /// be installed. This function blocks.
 ///
@@ -79,7 +82,7 @@ fn check_deployments(rows: &mut RowReader, catalog: &mut Catalog<'_>, report: &m
         }
         if has_computed_child_inputs(&node) {
             let reason = "A component computes its child's inputs. If their sources have changed since the install, \
-                          any update applies the new values and may reinstall the child's nodes: preview it first";
+                          any update applies the new values and may need to reinstall the child's nodes: preview it first";
             report.add_note(reason, deployment.describe("deployment"));
         }
         node_offsets.entry(deployment).or_default().push(offset);
@@ -88,6 +91,7 @@ fn check_deployments(rows: &mut RowReader, catalog: &mut Catalog<'_>, report: &m
         let deployment: ImportedDeployment = rows.read(offset)?;
         let key = Key::new(&deployment.owner.tenant_name, &deployment.id);
         let subject = key.describe("deployment");
+        report.add_general_note(CONSENT_NOTE);
         let mut nodes = Vec::new();
         for offset in node_offsets.remove(&key).unwrap_or_default() {
             nodes.push(rows.read::<ImportedNode>(offset)?);
@@ -95,8 +99,8 @@ fn check_deployments(rows: &mut RowReader, catalog: &mut Catalog<'_>, report: &m
         match catalog.changes_of_update(&deployment, &nodes) {
             Ok(changes) if changes.is_empty() => {}
             Ok(changes) => {
-                let reason = "An update to a new upload of the same blueprint changes nodes, and may reinstall them: \
-                              run it with `--preview` first, or with `--skip-reinstall`";
+                let reason = "An update to a new upload of the same blueprint changes nodes, and may need to \
+                              reinstall them: run it with `--preview` first, or with `--skip-reinstall`";
                 report.add_problem(reason, format!("{subject}: {}", changes.join(", ")));
             }
             Err(error) => {

@@ -354,7 +354,10 @@ fn check_reports_what_an_update_to_the_same_files_changes() {
         .unwrap();
         report_import(&path, dir.path(), &|_| Ok(())).unwrap()
     };
-    assert_eq!(check(json!({})).problems, Findings::new());
+    let unchanged = check(json!({}));
+    assert_eq!(unchanged.problems, Findings::new());
+    let mentions_consent = |note: &String| note.contains("labels add csys-allow-reinstall:all");
+    assert!(unchanged.notes.keys().any(mentions_consent), "{unchanged:?}");
     assert_reported(
         &check(json!({"size": 1})).problems,
         "reinstall",
