@@ -49,8 +49,8 @@ async fn its_backup_is_restored_on_a_new_machine() {
 
 /// A migration stores `reinstall_on_update_failure` in the data of this release. No version since 0.7 reads it.
 async fn check_removed_setting_gives_no_consent(test: &TestCluster) {
-    let stored = test.store().settings_get("workflow").await.unwrap();
-    assert_eq!(stored["reinstall_on_update_failure"].value, true);
+    let stored = "SELECT value::text FROM settings WHERE name = 'reinstall_on_update_failure'";
+    assert_eq!(test.database(3).run(stored).await.unwrap(), ["true"]);
     let api = test.api(3);
     let settings = api.get("/config").await.to_string();
     assert!(!settings.contains("reinstall_on_update_failure"), "{settings}");
