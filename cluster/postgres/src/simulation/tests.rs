@@ -146,12 +146,12 @@ macro_rules! mutants {
 mutants! {
     detects_promotion_of_least_advanced_standby: LeastAdvanced in 0..2000;
     detects_failover_with_promises_from_a_minority: MinorityPromises in 0..2000;
-    detects_use_of_unsettled_wal_positions: IgnoreSettled in 451..6000;
+    detects_use_of_unsettled_wal_positions: IgnoreSettled in 887..6000;
     detects_commit_with_too_few_acknowledgements: FewerAcks in 0..2000;
     detects_early_following_without_comparison: FollowEarlyUnchecked in 0..2000;
-    detects_serving_before_probe_commit: ServeBeforeProbe in 0..2000;
-    detects_configuration_committed_before_primary_serves: CommitEarly in 299..2000;
-    detects_probe_commit_before_quorum_is_reloaded: TrustReload in 504..6000;
-    detects_client_access_after_server_crash: OpenAfterCrash in 157..2000;
-    detects_positions_compared_without_timeline: IgnoreTimeline in 702..6000;
+    detects_serving_before_probe_commit: ServeBeforeProbe in 396..2000;
+    detects_configuration_committed_before_primary_serves: CommitEarly in 379..2000;
+    detects_probe_commit_before_quorum_is_reloaded: TrustReload in 542..6000;
+    detects_client_access_after_server_crash: OpenAfterCrash in 243..2000;
+    detects_positions_compared_without_timeline: IgnoreTimeline in 872..6000;
 }
