@@ -126,7 +126,7 @@ impl Directory {
             session.bind_anonymously().await?;
             return Ok(session);
         };
-        // The key changes with the settings, also when version 0.4 stores them.
+        // The key changes with the settings.
         let key = secret_hash(&format!("{} {}", server.url, hex::encode(&self.stored.encrypted)));
         let mut rejected_at = server.rejected_at.lock().await;
         let was_just_rejected = rejected_at.is_some_and(|time| time.elapsed() < LOCAL_REJECTION_TIME);

@@ -128,3 +128,24 @@ async fn a_snapshot_requests_the_import_and_waits_for_it() {
     assert_eq!(versions.len(), 1);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_a_restore_has_discarded_is_not_imported_by_a_slower_node() {
+    let node = Node::start().await;
+    node.put_resource(STATE, "old".into()).await;
+    let discard_during_import = |storage: &crate::Storage| {
+        let head = storage.stored_head(&storage.node, TENANT, "app")?.unwrap();
+        storage.discard_manifest_copy(&DeploymentKey::of(&head))?;
+        let commit = storage.replacement(&head, Default::default());
+        storage.query(|| storage.store.directory_commit(&commit))
+    };
+    node.workdirs
+        .storage
+        .run(discard_during_import)
+        .await
+        .unwrap()
+        .unwrap_err();
+    node.import().await.unwrap();
+    assert_eq!(node.read(STATE).await, None);
+    node.stop().await;
+}
