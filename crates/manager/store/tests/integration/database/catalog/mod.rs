@@ -137,7 +137,7 @@ const REJECTED: &[(&str, &str)] = &[
     ("ALTER TABLE directories.objects ADD region text", "`*`"),
     ("ALTER TABLE executions ADD region text NOT NULL DEFAULT ''", "`*`"),
     ("ALTER TABLE health.summaries ADD region text", "`*`"),
-    ("ALTER TABLE recovery.identity ADD region text", "`*`"),
+    ("ALTER TABLE recovery.held_executions ADD region text", "`*`"),
     ("CREATE UNIQUE INDEX ON sites (latitude)", "writes"),
     ("ALTER TABLE places ADD UNIQUE (latitude)", "writes"),
     ("ALTER TABLE places ADD CHECK (latitude > 0) NOT VALID", "writes"),
