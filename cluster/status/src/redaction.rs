@@ -153,6 +153,13 @@ fn redact_components(parts: &mut Components) {
         Some(PostgresDetails::External(server)) => redact(&mut server.cause),
         None => {}
     }
+    // The reason for a failure quotes the causes that the restart has waited for, and becomes its last message.
+    if let Some(restart) = details(&mut parts.restart) {
+        if restart.failure.as_ref() == Some(&restart.message) {
+            REDACTED.clone_into(&mut restart.message);
+        }
+        redact(&mut restart.failure);
+    }
     for (_, server) in details(&mut parts.servers).into_iter().flatten() {
         redact(&mut server.last_failure);
     }
@@ -217,9 +224,14 @@ mod tests {
         // Encoding adds the fields that were introduced after that release.
         let mut document = json!(released);
         assert!(mark_errors(&mut document) > 100);
+        document["nodes"][0]["report"]["parts"]["restart"]["details"]["message"] = json!(MARKER);
         let marked: ClusterStatus = serde_json::from_value(document).unwrap();
         assert!(json!(marked).to_string().contains(MARKER));
         let public = json!(marked.redacted()).to_string();
         assert!(!public.contains(MARKER), "{public}");
+        assert!(
+            public.contains("one at a time"),
+            "a restart's other messages are public"
+        );
     }
 }
