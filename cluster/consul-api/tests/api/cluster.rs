@@ -204,8 +204,11 @@ async fn events_and_metrics_reflect_cluster_activity() {
         value: "secret".into(),
     };
     cluster.nodes[0].consensus.propose(setting).await.unwrap();
-    let events = client.read_stream_until("/v1/cluster/events", "event: setting").await;
-    assert!(events.contains("colour") && !events.contains("secret"), "{events}");
+    let events = client.read_stream_until("/v1/cluster/events", "colour").await;
+    assert!(
+        events.contains("event: setting") && !events.contains("secret"),
+        "{events}"
+    );
 }
 
 /// Returns the value of an unlabelled metric on a metrics page.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_cluster_state::settings::COPYING_FILES;
 use conclave_cluster_state::NodePorts;
+use conclave_cluster_state::settings::COPYING_FILES;
 use conclave_consensus::{
     AdminClient, BootstrapOptions, Consensus, JoinOptions, Profile, StartOptions, bootstrap_cluster, identity_dir,
     join, start,
@@ -17,7 +17,7 @@ use conclave_runtime::Tasks;
 use conclave_status_api::StatusApi;
 use conclave_testkit::{wait_for_value, wait_until_async};
 use http::HeaderMap;
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use serde_json::Value;
 use tokio::net::TcpListener;
 
@@ -38,6 +38,7 @@ pub(crate) struct Node {
 struct Listeners {
     peer: std::net::TcpListener,
     status: std::net::TcpListener,
+    files: std::net::TcpListener,
 }
 
 impl Listeners {
@@ -50,6 +51,7 @@ impl Listeners {
         Self {
             peer: bind(),
             status: bind(),
+            files: bind(),
         }
     }
 
@@ -63,6 +65,7 @@ impl Listeners {
         NodePorts {
             peer,
             status,
+            files: self.files.local_addr().unwrap().port(),
             ..NodePorts::default()
         }
     }
@@ -102,6 +105,13 @@ impl Node {
                 let (api, peer_routes) = ConsulApi::start(api_options, &consensus, &tasks).unwrap();
                 let listen = |listener| TcpListener::from_std(listener).unwrap();
                 let peer_tls = ServerTls::for_peers_and_joiners(&identity).unwrap();
+                serve(
+                    &tasks,
+                    "files",
+                    listen(listeners.files),
+                    peer_tls.clone(),
+                    file_service(),
+                );
                 let routes = routes.merge(peer_routes).into_router();
                 serve(&tasks, "peers", listen(listeners.peer), peer_tls, routes);
                 let tls = ServerTls::for_users_and_peers(&identity).unwrap();
@@ -360,17 +370,25 @@ impl Client {
     }
 }
 
+/// Returns a file service that passes the check which precedes the removal of a peer.
+fn file_service() -> axum::Router {
+    let check = || async {
+        // This gRPC frame holds an empty `CheckReply`, which counts no damaged files.
+        let frame = Full::new(Bytes::from_static(&[0; 5]));
+        let mut trailers = HeaderMap::new();
+        trailers.insert("grpc-status", 0.into());
+        let body = axum::body::Body::new(frame.with_trailers(async { Some(Ok(trailers)) }));
+        ([(http::header::CONTENT_TYPE, "application/grpc")], body)
+    };
+    axum::Router::new().route("/conclave.files.v1.Operator/Check", axum::routing::post(check))
+}
+
 /// Returns the health report of a node that lacks no files, which the removal of a peer requires.
 fn report() -> Value {
     let mut report = conclave_status::example::report(1);
     report.clock = conclave_runtime::clock::now();
     report.parts.files = conclave_status::example::component(Default::default());
     let mut report = serde_json::json!(report);
-    // These nodes have no file service. A node that does not count lost files is not asked to check its files.
-    report["parts"]["files"]["details"]
-        .as_object_mut()
-        .unwrap()
-        .remove("lost");
     report["parts"].as_object_mut().unwrap().remove("postgres");
     report
 }
