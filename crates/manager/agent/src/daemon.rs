@@ -175,8 +175,8 @@ pub(crate) async fn create(config: &DaemonConfig) -> Result<(), AgentError> {
     }
 }
 
-/// Adds what [`create`] writes today to a service that a release before 0.7 has created. An upgrade of the agent replaces
-/// only its program. The operator's own changes to the unit are kept.
+/// Adds what [`create`] writes today to a service that a release before 0.7 has created. An upgrade of the agent
+/// replaces only its program. The operator's own changes to the unit are kept.
 pub(crate) async fn upgrade_service(config: &DaemonConfig) -> Result<(), AgentError> {
     let service = &config.settings.service_name;
     let unit = Path::new("/etc/systemd/system").join(format!("{service}.service"));

@@ -37,7 +37,7 @@ impl<'a> Exemption<'a> {
         )
     }
 
-    /// Returns a script for root. It also writes the file if needrestart is missing, because an operation may install it.
+    /// Returns a script for root. It writes the file even without needrestart, which an operation may install.
     pub(crate) fn install_script(&self) -> String {
         let directory = shell_quote(&self.directory.to_string_lossy());
         let file = shell_quote(&self.file().to_string_lossy());

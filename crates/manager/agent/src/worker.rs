@@ -232,7 +232,7 @@ impl Agent {
 
     async fn upgrade_service(&self) {
         if let Err(error) = daemon::upgrade_service(&self.config).await {
-            tracing::warn!(%error, "failed to exempt the agent from needrestart; run `cfy-agent daemons create` as root");
+            tracing::warn!(%error, "failed to exempt the agent from needrestart; run `daemons create` as root");
         }
     }
 

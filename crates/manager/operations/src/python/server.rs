@@ -3,8 +3,8 @@
 //! `fork_server.py` describes the protocol. A server exits after an idle timeout. It also exits when this process dies
 //! for any reason: its standard input closes, and it kills the processes that it started.
 //!
-//! A server gets no more operations after an update of Python or of one of its libraries. Its forks would import the new
-//! modules into the old interpreter.
+//! A server gets no more operations after an update of Python or of one of its libraries. Its forks would import the
+//! new modules into the old interpreter.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Adds the base packages of this release to a base environment that an earlier release has built.
 //!
-//! The packages are added in place. A new base would need a new build of every plugin, which can fail without a network,
-//! and would remove the files of running operations.
+//! The packages are added in place. A new base would need a new build of every plugin, which can fail without a
+//! network, and would remove the files of running operations.
 
 use std::collections::HashSet;
 use std::io;
