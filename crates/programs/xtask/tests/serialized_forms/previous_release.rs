@@ -13,12 +13,14 @@ const REVIEWED_CHANGES: &[&str] = &[
     // A worker only sent it for an operation that version 0.3 had started.
     "workdirs::Action.AdoptLease",
     // Version 0.6 always sends these fields.
-    "consensus::Inspection.data_nodes",
     "consensus::Inspection.files_version",
     "drill::Lease.id",
     "status::ExecutorDetails.custom_workflows",
     "status::ExecutorDetails.drained",
     "status::ManagedPostgres.checksums",
+    "operations::InstanceView.state",
+    "worker::Bootstrap.incarnation",
+    "worker::TaskInfo.directories",
     // No release sends or stores the removed alias `packet-loss` as this type.
     "drill::Fault.loss",
     // This is a part of a report, which the type only reads.
