@@ -151,3 +151,30 @@ END
     on 3 "$(block install 6. 1 | sed "s/PASSWORD/$password/")"
     on 3 'cfy install app/blueprint.yaml -b app -d app | grep "running in Python"'
 }
+
+# Imports the official AWS plugin in an operation, with the system's Python. It is the only official plugin of the manual on
+# the package index: import_aws_plugin WAGON_DIRECTORY
+import_aws_plugin() {
+    local app="$work/node3/root/root/aws" output
+    mkdir "$app"
+    cp "$1"/*.wgn "$app"
+    cat > "$app/plugin.yaml" <<'END'
+plugins:
+  aws: {executor: central_deployment_agent, package_name: cloudify-aws-plugin, package_version: '3.1.7'}
+END
+    mkdir "$app/app"
+    # The function does not exist, so nothing contacts a cloud.
+    cat > "$app/app/blueprint.yaml" <<'END'
+tosca_definitions_version: cloudify_dsl_1_5
+imports: [cloudify/types/types.yaml, 'plugin:cloudify-aws-plugin']
+node_templates:
+  network:
+    type: cloudify.nodes.Root
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        create: {implementation: aws.cloudify_aws.ec2.resources.vpc.absent_function, max_retries: 0}
+END
+    on 3 'cfy plugins upload aws/*.wgn -y aws/plugin.yaml'
+    output=$(on 3 'cfy install aws/app/blueprint.yaml -b aws -d aws' 2>&1) || true
+    [[ $output == *"has no function named"* ]] || fail "the AWS plugin was not imported: $output"
+}

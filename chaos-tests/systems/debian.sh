@@ -55,3 +55,27 @@ need_root_for_package() {
     dependencies=$(sed -En 's/^(Depends|Recommends): (libc6[^,]*, )?//p' "$repository/deploy/debian/control" | paste -sd ,)
     need_root "$1" "$dependencies"
 }
+
+# Sets $aws_wagon to a directory with the AWS plugin, built for the Python of $root. The compiler goes into an overlay.
+need_aws_wagon() {
+    local builder="${root%/*}/wagon-builder"
+    aws_wagon="${root%/*}/aws-wagon"
+    [ ! -e "$aws_wagon/complete" ] || return 0
+    say "packing the AWS plugin"
+    rm -rf "$builder" "$aws_wagon"
+    mkdir -p "$builder"/{root,upper,work}
+    (
+        mount -t overlay overlay -o "lowerdir=$root,upperdir=$builder/upper,workdir=$builder/work" "$builder/root"
+        trap 'umount "$builder/root"' EXIT
+        install_in "$builder/root" "gcc, libc6-dev, python3-dev, ca-certificates"
+        # A mirror of the package index may have its own CA.
+        cp /etc/ssl/certs/ca-certificates.crt "$builder/root/opt/ca.pem"
+        quietly in_root "$builder/root" env PIP_CERT=/opt/ca.pem SSL_CERT_FILE=/opt/ca.pem sh -ec '
+            python3 -m venv /opt/wagon
+            /opt/wagon/bin/pip install "wagon[dist]"
+            /opt/wagon/bin/wagon create --output-directory /opt/built cloudify-aws-plugin==3.1.7'
+    )
+    mv "$builder/upper/opt/built" "$aws_wagon"
+    rm -rf "$builder"
+    touch "$aws_wagon/complete"
+}
