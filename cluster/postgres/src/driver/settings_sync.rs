@@ -41,7 +41,7 @@ pub(crate) struct SettingsSync {
     pub(super) unloadable: Libraries,
     /// Whether the running server was started without an essential library, for example by version 0.6.
     lacks_essential_library: bool,
-    /// Whether an update has also replaced that server's program, so that its sessions load libraries which may not fit.
+    /// Whether an update has also replaced that server's program, so that the installed libraries may not fit it.
     is_broken_by_update: bool,
     /// Number of restart requests that have been handled.
     restarts_handled: u64,
