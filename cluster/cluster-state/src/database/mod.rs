@@ -248,17 +248,6 @@ pub enum DatabaseRejection {
     },
 }
 
-/// The relation between a node's WAL and the timeline that the node must follow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lineage {
-    /// The WAL contains nothing that the timeline lacks.
-    Prefix,
-    /// The WAL continues past the branch point. The extra records were never acknowledged and must be rewound.
-    Diverged,
-    /// The timeline switches needed to decide are not in the history.
-    Unknown,
-}
-
 impl DatabaseState {
     /// Returns the node whose WAL alone contains every acknowledged commit. This is the current primary, which is the
     /// only node that clients are routed to, or the candidate that has since been chosen from a majority to replace it.
@@ -297,41 +286,6 @@ impl DatabaseState {
         });
         let excess = self.history.len().saturating_sub(MAX_TIMELINE_HISTORY);
         self.history.drain(..excess);
-    }
-
-    /// Compares a WAL that ends at `end` on `timeline` with the timeline of the primary of `epoch`, which is the
-    /// current or the pending primary. Returns [`Lineage::Unknown`] for any other epoch: a command that names its
-    /// primary may be older or newer than this node's state, and that is no reason to rewind the WAL.
-    pub fn lineage(&self, epoch: u64, timeline: u32, end: Lsn) -> Lineage {
-        let Some(config) = &self.replication_config else {
-            return Lineage::Unknown;
-        };
-        let change = self.change.as_ref().filter(|change| change.epoch == epoch);
-        let pending_candidate = change.and_then(|change| change.candidate.as_ref());
-        let same_primary = change.is_some_and(|change| matches!(change.kind, ChangeKind::QuorumMembers(_)));
-        if pending_candidate.is_none() && epoch != config.epoch && !same_primary {
-            return Lineage::Unknown;
-        }
-        let mut current = pending_candidate.map_or(config.timeline, |candidate| candidate.timeline);
-        // Each iteration moves to a lower timeline.
-        while current > timeline {
-            let pending_candidate = pending_candidate.filter(|candidate| candidate.timeline == current);
-            let recorded = self.switch_to(current);
-            let switch = pending_candidate.map(|candidate| (candidate.parent, candidate.switch_lsn));
-            let Some((parent, at)) = switch.or(recorded.map(|switch| (switch.parent, switch.switch_lsn))) else {
-                return Lineage::Unknown;
-            };
-            if parent == timeline {
-                return if end > at { Lineage::Diverged } else { Lineage::Prefix };
-            }
-            current = parent;
-        }
-        if current == timeline {
-            Lineage::Prefix
-        } else {
-            // The timeline belongs to an abandoned promotion.
-            Lineage::Diverged
-        }
     }
 
     /// Makes `me` the only quorum member after the others were permanently lost, so it has the only remaining copy of

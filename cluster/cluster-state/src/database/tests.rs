@@ -168,56 +168,7 @@ fn abandoned_promotion_timeline_is_not_reused() {
 }
 
 #[test]
-fn lineage_follows_timeline_history() {
-    let switch = |timeline, parent, at| TimelineSwitch {
-        timeline,
-        parent,
-        switch_lsn: Lsn(at),
-        epoch: u64::from(timeline),
-        primary: NodeId(1),
-    };
-    let mut state = bootstrapped();
-    // Timeline 3 was abandoned, and timeline 4 branched from the end of timeline 2.
-    state.history = vec![switch(2, 1, 100), switch(4, 2, 200)];
-    state.replication_config.as_mut().unwrap().timeline = 4;
-    assert_eq!(state.lineage(1, 4, Lsn(900)), Lineage::Prefix);
-    assert_eq!(state.lineage(1, 2, Lsn(200)), Lineage::Prefix);
-    assert_eq!(state.lineage(1, 2, Lsn(201)), Lineage::Diverged);
-    assert_eq!(state.lineage(1, 1, Lsn(99)), Lineage::Prefix);
-    assert_eq!(state.lineage(1, 1, Lsn(101)), Lineage::Diverged);
-    assert_eq!(state.lineage(1, 3, Lsn(150)), Lineage::Diverged);
-    state.history.remove(0);
-    assert_eq!(state.lineage(1, 1, Lsn(99)), Lineage::Unknown);
-    state.change = Some(ReplicationChange {
-        epoch: 9,
-        kind: ChangeKind::Failover,
-        upgrade: None,
-        candidate: Some(Candidate {
-            node: NodeId(2),
-            timeline: 5,
-            parent: 4,
-            switch_lsn: Lsn(300),
-        }),
-    });
-    assert_eq!(
-        state.lineage(9, 4, Lsn(301)),
-        Lineage::Diverged,
-        "the pending promotion applies to its own epoch"
-    );
-    assert_eq!(
-        state.lineage(1, 4, Lsn(301)),
-        Lineage::Prefix,
-        "the pending promotion does not apply to other epochs"
-    );
-    assert_eq!(
-        state.lineage(8, 5, Lsn(301)),
-        Lineage::Unknown,
-        "the lineage for an abandoned epoch is unknown"
-    );
-}
-
-#[test]
-fn lineage_spans_uncommitted_promotion() {
+fn history_includes_an_uncommitted_promotion() {
     let mut state = bootstrapped();
     let failover = ChangeKind::Failover;
     let switch_lsn = None;
@@ -246,8 +197,8 @@ fn lineage_spans_uncommitted_promotion() {
     ] {
         state.apply(command).unwrap();
     }
-    assert_eq!(state.lineage(3, 1, Lsn(100)), Lineage::Prefix);
-    assert_eq!(state.lineage(3, 1, Lsn(101)), Lineage::Diverged);
+    let switches = state.history.iter().map(|switch| (switch.parent, switch.switch_lsn));
+    assert_eq!(Vec::from_iter(switches), [(1, Lsn(100)), (2, Lsn(200))]);
     assert_eq!(state.primary_since(NodeId(2)), 3);
 }
 
