@@ -161,7 +161,7 @@ cause_codes! {
         "Check the kernel log and the storage of `data_dir`. The other nodes take over, and the node recovers \
          automatically when its disk does.";
     PostgresHung = "postgres_hung", Error,
-        "A node's PostgreSQL is running, but accepts no connections or makes no progress with its WAL.",
+        "A node's PostgreSQL is running, but does not respond or makes no progress with its WAL.",
         "The manager restarts it automatically. If this repeats, read `postgres/postgres.log` and the kernel log.";
     DatabaseDamaged = "database_damaged", Error,
         "A page in a node's copy of the database has failed its checksum.",

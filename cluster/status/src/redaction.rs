@@ -56,6 +56,7 @@ impl CauseCode {
                 | Self::NodeStarting
                 | Self::NodeUnreachable
                 | Self::NodeWithoutQuorum
+                | Self::OlderRelease
                 | Self::OperatorCertificateExpired
                 | Self::OperatorCertificateExpiring
                 | Self::Overloaded
