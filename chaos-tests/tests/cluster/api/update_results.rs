@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 /// `module` and `fixed` name a directory through an input. `other` names a file that never changes.
 const MODULES: &str = "
-inputs: {source: {default: ./network/}, replicas: {type: integer, default: 1}}
+inputs: {source: {default: ./network/}}
 node_types:
   Fixed:
     derived_from: cloudify.nodes.Root
@@ -19,9 +19,7 @@ node_types:
 node_templates:
   module: {type: Module}
   other: {type: Module, properties: {source: same.txt}}
-  fixed:
-    type: Fixed
-    capabilities: {scalable: {properties: {default_instances: {get_input: replicas}}}}
+  fixed: {type: Fixed}
 ";
 const APPLY: &str = r#"#!/bin/sh
 content=$(ctx get-resource network/main.tf)
@@ -85,10 +83,25 @@ async fn changed_files_are_applied_rolled_back_or_listed() {
     assert_eq!(applied("module").await, "closed");
     assert_eq!(health(&api).await, "healthy ");
 
-    let undone = update(&api, json!({"blueprint_id": "open", "inputs": {"replicas": 4}})).await;
+    update(&api, json!({"blueprint_id": "open"})).await;
     assert_eq!(applied("module").await, "open");
-    let log = api.log(&undone).await;
-    assert!(log.contains("fixed has 1 instead of 4"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_event_lists_instance_counts_and_missing_instances() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    let scalable = "
+inputs: {replicas: {type: integer, default: 1}}
+node_templates:
+  web:
+    type: cloudify.nodes.Root
+    capabilities: {scalable: {properties: {default_instances: {get_input: replicas}}}}
+";
+    api.deploy("app", scalable, &[]).await;
+    let log = api.log(&update(&api, json!({"inputs": {"replicas": 4}})).await).await;
+    assert!(log.contains("not installed: web_"), "{log}");
+    assert!(log.contains("web has 1 instead of 4"), "{log}");
     assert_eq!(log.matches(NOT_APPLIED).count(), 1, "{log}");
 }
 
