@@ -173,9 +173,9 @@ async fn the_update_form_follows_the_selected_blueprint_and_gives_consent() {
     api.deploy("app", VERSIONED, &[]).await;
     api.run("app", "install", json!({})).await;
     let instance = api.column("/node-instances?node_id=app", "id").await.remove(0);
-    for (id, workers, sizes) in [("v2", 2, "[small, large]"), ("v3", 3, "[medium, large]")] {
+    for (id, workers, size) in [("v2", 2, "small"), ("v3", 3, "medium")] {
         let inputs = format!("inputs:\n  workers: {{type: integer, default: {workers}}}\n");
-        let text = VERSIONED.replace("inputs:\n", &inputs).replace("[small, large]", sizes);
+        let text = VERSIONED.replace("inputs:\n", &inputs).replace("small", size);
         api.upload(id, &format!("{text}{NIGHTLY_STOP}"), &[]).await;
     }
     let browser = estate.open("/deployments/app/update");
