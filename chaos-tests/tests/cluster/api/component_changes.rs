@@ -384,7 +384,7 @@ async fn an_operation_that_times_out_fails_the_update_or_heal_and_reinstalls_not
     assert_eq!(summary(&started["possibly_affected_instances"]), ["reinstall /cache"]);
     let failed = api.finish(&started["execution_id"]).await;
     assert!(
-        failed["error"].as_str().unwrap_or_default().contains("timed out"),
+        failed["error"].as_str().unwrap_or_default().contains("due to timeout"),
         "{failed}"
     );
     assert!(!api.log(&failed).await.contains("Deleted node instance"));
