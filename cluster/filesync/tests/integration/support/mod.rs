@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use conclave_cluster_state::settings::COPYING_FILES;
 use conclave_cluster_state::NodePorts;
+use conclave_cluster_state::settings::COPYING_FILES;
 use conclave_consensus::{
     AdminClient, BootstrapOptions, Consensus, JoinOptions, Profile, StartOptions, bootstrap_cluster, identity_dir,
     join, start,
