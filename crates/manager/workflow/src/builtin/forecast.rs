@@ -205,9 +205,25 @@ impl<'p> Simulation<'p> {
                     self.apply_graph(name, &graph)
                 }
             };
+            let has_failed_updates = phase.name == update::UPDATE && !phase.ignored_failures.is_empty();
             self.completed.push(phase);
+            if has_failed_updates {
+                self.keep_only_failures_that_reinstall();
+            }
         }
         Ok(())
+    }
+
+    /// Lets the other `update` operations of the last phase succeed. One failure without consent would end the update,
+    /// and so hide the reinstalls that the remaining failures can cause.
+    fn keep_only_failures_that_reinstall(&mut self) {
+        let planner = PhasePlanner::new(&self.program.call.parameters, &self.completed, &self.effects.difference);
+        let reinstalled = planner.reinstall_reasons(&self.topology);
+        if let Some(phase) = self.completed.last_mut() {
+            phase
+                .ignored_failures
+                .retain(|id| reinstalled.contains_key(id.as_str()));
+        }
     }
 
     fn apply_effect(&mut self, effect: Effect) -> Phase {

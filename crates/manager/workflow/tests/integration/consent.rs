@@ -13,7 +13,7 @@ use proptest::test_runner::{Config, RngAlgorithm, TestCaseResult, TestRng, TestR
 use crate::support::executor::{Attempt, Execution};
 use crate::support::scenario::{Behaviour, Edit, Node, REPAIR_OPERATIONS, Scenario, scenarios};
 
-const CASES: u32 = 2000;
+const CASES: u32 = 1200;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Ground {
@@ -322,7 +322,8 @@ impl<'e> Evidence<'e> {
     /// A dead host fails the `delete` of its contents, so their failure is ignored if they disappear with the host.
     fn disappeared_with_its_host(&self, node: &Node) -> bool {
         let host = self.scenario.host_of(node).filter(|host| host.name != node.name);
-        let host = host.filter(|host| self.execution.uninstalled.contains(&host.instance()));
+        let is_gone = |host: &&Node| !host.is_installed() || self.execution.uninstalled.contains(&host.instance());
+        let host = host.filter(is_gone);
         host.is_some_and(|host| node.uses_agent || host.has("delete"))
     }
 

@@ -429,6 +429,22 @@ fn a_drift_check_never_cancels_a_change_of_the_blueprint() {
 }
 
 #[test]
+fn the_forecast_lists_a_labelled_instance_although_another_failure_would_end_the_update() {
+    let operations: &[&str] = &["delete", "update"];
+    let (nodes, instances) = rows(&[("cache", operations), ("db", operations)], &[]);
+    let mut topology = decode_topology(&nodes, &instances);
+    topology.disposable.insert("cache".into());
+    let unchanged = blueprint(&["cache", "db"], &[]);
+    let effects = Effects {
+        difference: difference(&unchanged, &unchanged, &["cache", "db"]),
+        ..Effects::default()
+    };
+    let forecast = Program::update(json!({})).forecast(&topology, &effects).unwrap();
+    let possible = Vec::from_iter(forecast.possible.iter().map(|change| change.node.as_str()));
+    assert_eq!(possible, ["cache"]);
+}
+
+#[test]
 fn relationships_between_kept_instances_are_added_and_removed() {
     let old = blueprint(&["a", "b", "c"], &[("a", "b")]);
     let new = blueprint(&["a", "b", "c"], &[("a", "c")]);
