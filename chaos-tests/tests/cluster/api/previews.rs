@@ -269,7 +269,7 @@ async fn a_heal_does_not_undo_a_failed_uninstall() {
     let blueprint = BLUEPRINT.replace("run.sh}", "run.sh, max_retries: 0}");
     api.deploy("app", &blueprint, &[("run.sh", script)]).await;
     api.run("app", "install", json!({})).await;
-    let forced = json!({"force_reinstall": true});
+    let forced = json!({"force_reinstall": true, "node_instance_id": instance(&api, "rule").await["id"]});
     api.run("app", "uninstall", json!({"node_ids": ["rule"]})).await;
     api.run("app", "heal", forced.clone()).await;
 
