@@ -65,7 +65,14 @@ async fn changed_files_are_applied_rolled_back_or_listed() {
 
     let fixed = api.column("/node-instances?node_id=fixed", "id").await.remove(0);
     Cfy::admin(&test, "cfy", 1).assert_output(
-        &["deployments", "update", "app", "-b", "closed"],
+        &[
+            "deployments",
+            "update",
+            "app",
+            "-b",
+            "closed",
+            "--runtime-only-evaluation",
+        ],
         &[NOT_APPLIED, "network (node fixed)", &format!("`-r {fixed}`")],
     );
     assert_eq!(applied("module").await, "closed");
