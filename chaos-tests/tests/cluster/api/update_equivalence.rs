@@ -39,10 +39,12 @@ fn blueprint(random: &mut StdRng) -> String {
         let mut relationships = Vec::new();
         for target in nodes.keys().skip(1) {
             let count = random.random_range(0..=2);
+            // Two relationships to one target must have the same operations.
+            let interfaces = json!({"custom": some_of(random, &["ping"], &operations)});
             for kind in ["connected_to", "depends_on"].choose_multiple(random, count) {
                 relationships.push(json!({
                     "type": format!("cloudify.relationships.{kind}"), "target": target,
-                    "source_interfaces": {"custom": some_of(random, &["ping"], &operations)},
+                    "source_interfaces": interfaces,
                 }));
             }
         }
