@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use conclave_cluster_state::configuration::StoredConfiguration;
 use conclave_cluster_state::settings::CLUSTER_VERSION;
-use conclave_cluster_state::{Command, NodeId, NodePorts, Proposal, RequestId, codec};
+use conclave_cluster_state::{Command, NodePorts, Proposal, RequestId, codec};
 use conclave_net::{
-    CaBundle, CertificateAuthority, ClusterKey, Credentials, JoinSecret, MemberKeys, NodeIdentity, PeerConnector,
-    join_channel, new_key_and_request,
+    CaBundle, CertificateAuthority, ClusterKey, Credentials, JoinSecret, MemberKeys, NodeIdentity, join_channel,
+    new_key_and_request,
 };
 use conclave_proto::consensus::JoinRequest;
 use conclave_proto::consensus::membership_client::MembershipClient;
@@ -17,7 +17,7 @@ use conclave_runtime::clock;
 use conclave_types::Credential;
 
 use crate::join_key::JoinKey;
-use crate::{AdminClient, ConsensusError, older_release};
+use crate::{ConsensusError, older_release};
 
 /// ID of the node that bootstraps the cluster.
 const FIRST_NODE_ID: u64 = 1;
@@ -193,7 +193,7 @@ pub async fn join_with_configuration(
         cluster_key,
         addresses: conclave_net::AddressBook::default(),
     };
-    leave_older_cluster(&identity, &options.peer).await?;
+    older_release::leave_older_cluster(&identity, &options.peer).await?;
     identity.store(&identity_dir(&options.data_dir))?;
     JoinKey::remove(&options.data_dir);
     let configuration = serde_json::from_slice(&response.configuration).map_err(|error| {
@@ -202,31 +202,6 @@ pub async fn join_with_configuration(
         ))
     })?;
     Ok((identity, configuration))
-}
-
-/// Undoes a join that an older release has accepted. Such a release does not refuse a newer node, and shows its version
-/// only to members.
-async fn leave_older_cluster(identity: &NodeIdentity, peer: &str) -> Result<(), ConsensusError> {
-    let channel = PeerConnector::new(identity)?.channel_to_any_member(peer)?;
-    match older_release::has_reached_previous_release(channel.clone()).await {
-        Ok(true) => Ok(()),
-        Ok(false) => {
-            let admin = AdminClient::with_channel(identity.clone(), channel);
-            let outcome = match admin.propose(Command::RemoveNode(NodeId(identity.node_id))).await {
-                Ok(_) => "has not joined".to_owned(),
-                Err(error) => format!("cannot run there; remove it with `conclave cluster remove` ({error})"),
-            };
-            Err(ConsensusError::Setup(format!(
-                "an older release of Conclave is running on {peer}, so this node {outcome}: {}",
-                older_release::ADVICE
-            )))
-        }
-        // The join itself may have started an election. The guard asks again when the node runs.
-        Err(error) => {
-            tracing::debug!(%error, "failed to ask for the cluster version after the join");
-            Ok(())
-        }
-    }
 }
 
 /// Serializes to JSON, which is used for human-readable files and a few one-off messages.

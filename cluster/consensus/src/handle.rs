@@ -534,16 +534,12 @@ impl AdminClient {
     /// Fails if the identity is unusable.
     pub fn for_member(identity: NodeIdentity, node: NodeId, address: &str, port: u16) -> Result<Self, ConsensusError> {
         let channel = PeerConnector::new(&identity)?.channel(node.0, address, port)?;
-        Ok(Self::with_channel(identity, channel))
-    }
-
-    pub(crate) fn with_channel(identity: NodeIdentity, channel: Channel) -> Self {
         let proposals = ProposalStream::new(channel.clone(), &Tasks::new("admin client"));
-        Self {
+        Ok(Self {
             channel,
             proposals,
             identity,
-        }
+        })
     }
 
     /// Commits a command through the node.

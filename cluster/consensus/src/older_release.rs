@@ -5,13 +5,14 @@
 
 use std::path::Path;
 
-use conclave_cluster_state::{DataNodes, NodeId};
+use conclave_cluster_state::{Command, DataNodes, NodeId};
 use conclave_net::NodeIdentity;
 use conclave_proto::consensus::ProbeRequest;
 use conclave_proto::operator::InspectRequest;
 use conclave_proto::operator::operator_client::OperatorClient;
 use conclave_types::CLUSTER_VERSION;
-use futures::future::join_all;
+use futures::FutureExt;
+use futures::future::{join_all, select_ok};
 use serde::Deserialize;
 use tonic::transport::Channel;
 
@@ -20,8 +21,9 @@ use crate::rpc::{CALL_TIMEOUT, PeerError};
 use crate::{AdminClient, ConsensusError, repair};
 
 /// The way out for an operator whose node has met an older release.
-pub(crate) const ADVICE: &str = "this version runs only beside version 0.6, after the upgrade to 0.6 has been \
-    finalized. Upgrade the cluster to 0.6 first, or stop the managers of all nodes and then start this version on each";
+const ADVICE: &str = "this version runs only beside version 0.6, whose upgrade must be finalized. Install 0.6 on every \
+    node that lacks it, and run `conclave cluster upgrade finalize`. Or stop the managers of all nodes and start this \
+    version on each, which cannot be rolled back";
 
 /// The part of an [`crate::Inspection`] that shows whether its cluster has reached the previous release.
 #[derive(Deserialize)]
@@ -70,5 +72,39 @@ pub async fn refuse_older_members(data_dir: &Path, identity: &NodeIdentity) -> R
         "an older release of Conclave is running on {}, so this node has not started, and its data is unchanged: \
          {ADVICE}",
         older.join(" and ")
+    )))
+}
+
+/// Undoes a join that an older release has accepted. Such a release does not refuse a newer node, and shows its version
+/// only to members.
+pub(crate) async fn leave_older_cluster(identity: &NodeIdentity, peer: &str) -> Result<(), ConsensusError> {
+    let Some((host, port)) = conclave_net::split_host_port(peer) else {
+        return Ok(());
+    };
+    // A member proves its identity only to a client that names its ID. The peer has joined before this node.
+    let mut questions = Vec::new();
+    for id in 1..identity.node_id {
+        let member = AdminClient::for_member(identity.clone(), NodeId(id), host, port)?;
+        let question = async move {
+            let has_reached = has_reached_previous_release(member.channel.clone()).await?;
+            Ok::<_, PeerError>((member, has_reached))
+        };
+        questions.push(question.boxed());
+    }
+    let member = match select_ok(questions).await {
+        Ok(((member, false), _)) => member,
+        Ok(_) => return Ok(()),
+        // The join itself may have started an election. The guard asks again when the node runs.
+        Err(error) => {
+            tracing::debug!(%error, "failed to ask for the cluster version after the join");
+            return Ok(());
+        }
+    };
+    let outcome = match member.propose(Command::RemoveNode(NodeId(identity.node_id))).await {
+        Ok(_) => "has not joined, and its token is used up".to_owned(),
+        Err(error) => format!("cannot run there; remove it with `conclave cluster remove` ({error})"),
+    };
+    Err(ConsensusError::Setup(format!(
+        "an older release of Conclave is running on {peer}, so this node {outcome}: {ADVICE}"
     )))
 }

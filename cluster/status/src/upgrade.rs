@@ -22,7 +22,10 @@ impl UpgradeStatus {
     pub fn of(state: &ClusterState) -> Self {
         let cluster_version = state.cluster_version();
         let nodes = state.nodes().values();
-        let upgraded = nodes.filter(|node| state.node_version(node.id) > cluster_version);
+        // In an upgrade that skips a release, a node may have reported the version in between.
+        let newest = state.nodes().keys().map(|node| state.node_version(*node)).max();
+        let outdated = cluster_version.max(newest.unwrap_or_default().saturating_sub(1));
+        let upgraded = nodes.filter(|node| state.node_version(node.id) > outdated);
         Self {
             cluster_version,
             upgraded_nodes: upgraded.map(|node| node.name.clone()).collect(),

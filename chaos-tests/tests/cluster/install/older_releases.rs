@@ -136,9 +136,12 @@ async fn release_5_is_upgraded_only_while_all_its_nodes_are_stopped() {
     install_script(dir, &release_script(5));
     start(&test, 2).await;
     install_this_build(dir);
-    let refusal = test.cluster.join(4, &Map::new(), &Quiet).await.unwrap_err().to_string();
-    assert!(refusal.contains("this node has not joined"), "{refusal}");
-    wait_healthy(&test).await;
+    // The removal of the first attempt's node rotates the members' keys.
+    for _ in 0..3 {
+        let refusal = test.cluster.join(4, &Map::new(), &Quiet).await.unwrap_err().to_string();
+        assert!(refusal.contains("this node has not joined"), "{refusal}");
+        wait_healthy(&test).await;
+    }
     assert_eq!(test.status(1).await.unwrap()["nodes"].as_array().unwrap().len(), 3);
 
     test.cluster.down(false, &Quiet).await.unwrap();

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use conclave_cluster_state::settings::{CLUSTER_VERSION, NODE_VERSION};
+use conclave_cluster_state::settings::{CLUSTER_VERSION, NODE_VERSION, UPGRADE_HELD};
 use conclave_cluster_state::{ClusterState, UNVERSIONED};
 use conclave_config::NodeConfig;
 use conclave_consensus::Consensus;
@@ -100,6 +100,11 @@ impl UpgradeDriver {
         if state.skips_a_release() && self.consensus.linearizable().await?.skips_a_release() {
             // This build does not keep the formats of that version.
             crate::data_dir::raise_format(&self.data_dir, supported)?;
+            if state.is_upgrade_held() {
+                tracing::info!("ending the hold of the upgrade, because it cannot be rolled back");
+                let ending = self.consensus.propose(UPGRADE_HELD.clear());
+                ending.await.context("end the hold of the upgrade")?;
+            }
         }
         let me = self.consensus.me();
         if state.node_version(me) != supported {

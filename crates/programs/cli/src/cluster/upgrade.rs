@@ -57,7 +57,7 @@ async fn finalize(node: &NodeArgs) -> Result<UpgradeStatus> {
     let (config, admin) = node.connect()?;
     let status = fetch_status(&config).await?;
     let before = upgrade_of(&status)?;
-    let remaining = status.nodes_without_version(before.cluster_version + 1);
+    let remaining = status.nodes_without_version(before.cluster_version.max(PREVIOUS_CLUSTER_VERSION) + 1);
     let has_begun = !before.upgraded_nodes.is_empty() || remaining.len() < status.nodes.len();
     ensure!(
         !has_begun || remaining.is_empty(),

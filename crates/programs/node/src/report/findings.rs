@@ -362,7 +362,7 @@ fn older_release_problem(consensus: &Consensus) -> Option<Problem> {
         .filter_map(|id| Some(state.nodes().get(id)?.name.as_str()))
         .collect();
     let cause = format!(
-        "an older release of Conclave runs on {}, so this node neither counts nor answers it",
+        "an older release of Conclave runs on {}, so this node exchanges no Raft messages with it",
         names.join(" and ")
     );
     (!names.is_empty()).then_some((CauseCode::OlderRelease, cause))
