@@ -75,7 +75,14 @@ pub(super) fn install_deleted(
     selected: &[&str],
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
-    let undeleted = undeleted(topology, selected.iter().copied());
+    let mut undeleted = undeleted(topology, selected.iter().copied());
+    // A failed `delete` of these instances was ignored, because their host was to be deleted too.
+    let is_on_undeleted_host = |id: &&str| {
+        topology
+            .host_of(id)
+            .is_some_and(|host| topology.state_of(host) == "deleting")
+    };
+    undeleted.extend(selected.iter().copied().filter(is_on_undeleted_host));
     let mut left_out = topology.dependents(undeleted.iter().copied());
     left_out.extend(undeleted);
     let installable = Vec::from_iter(selected.iter().copied().filter(|id| !left_out.contains(id)));
