@@ -258,6 +258,8 @@ async fn check_execution_groups(fixture: &Fixture<'_>) {
     );
 
     fixture.assert_rejected("deployments groups update-deployments all -b neither", "404");
+    fixture.assert_output("deployments labels add csys-allow-reinstall:bed bed", &[]);
+    fixture.assert_output("deployments labels add csys-allow-reinstall:bed row", &[]);
     fixture.assert_output(
         "deployments groups update-deployments all -b new -i depth=2 --force",
         &["follow this execution group"],
