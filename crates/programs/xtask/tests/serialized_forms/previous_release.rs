@@ -12,7 +12,10 @@ use crate::comparison::incompatibilities;
 const REVIEWED_CHANGES: &[&str] = &[
     // A worker only sent it for an operation that version 0.3 had started.
     "workdirs::Action.AdoptLease",
+    // Version 0.6 takes its absence for `false`, and then repeats an operation without undoing it first.
+    "workflow::OperationTask.is_reset",
     // Version 0.6 always sends these fields.
+    "consensus::Inspection.data_nodes",
     "consensus::Inspection.files_version",
     "drill::Lease.id",
     "status::ExecutorDetails.custom_workflows",
