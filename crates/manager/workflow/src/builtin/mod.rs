@@ -313,6 +313,7 @@ impl Program {
                 let graph = graph.stopping_at_failed_deletes(topology, |_| true);
                 Ok(graph.keeping_shared_deployments(|_| true))
             }
+            Kind::Reinstall if !self.flag("ignore_failure") => install_all(topology, &selected(), ids),
             Kind::Reinstall if completed.len() == 1 => reinstall::install_deleted(topology, &selected(), ids),
             Kind::Reinstall => reinstall::install_remaining(topology, &selected(), ids),
             Kind::Rollback if is_first => {
