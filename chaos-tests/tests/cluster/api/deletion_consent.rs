@@ -164,6 +164,49 @@ async fn a_reinstall_creates_nothing_until_a_resume_has_repeated_its_failed_dele
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_heal_is_not_resumed_after_a_later_one_has_replaced_the_resource() {
+    let shop = Shop::install().await;
+    shop.set_marker("web.check_status");
+    shop.set_marker("web.delete");
+    let consent = json!({"allow_reinstall": true});
+    let first = shop
+        .api
+        .run_failing("shop", "heal", consent.clone(), "not created again")
+        .await;
+    shop.clear_marker("web.delete");
+    shop.api.run("shop", "heal", consent).await;
+
+    let request = format!("POST /executions/{}", first["id"].as_str().unwrap());
+    shop.api
+        .assert_rejected(&request, json!({"action": "resume"}), &["Start heal again"])
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_repeats_a_failed_delete_and_keeps_the_installed_values_until_then() {
+    let shop = Shop::install().await;
+    let api = &shop.api;
+    shop.set_marker("web.delete");
+    let reinstall = json!({"inputs": {"release": "v2"}, "reinstall_list": ["web"]});
+    let failed = api.send(UPDATE, reinstall.clone()).await;
+    assert_eq!(api.finish(&failed["execution_id"]).await["status"], "failed");
+    shop.clear_marker("web.delete");
+
+    let stored = api.send(UPDATE, json!({"inputs": {"release": "v3"}})).await;
+    api.succeed(&stored["execution_id"]).await;
+    let web = api.instances("shop", "web").await.remove(0);
+    assert_eq!(web["state"], "deleting");
+    assert!(
+        web["system_properties"]["installed_values"].to_string().contains("v1"),
+        "{web}"
+    );
+
+    api.succeed(&api.send(UPDATE, reinstall).await["execution_id"]).await;
+    assert_eq!(shop.nodes_that_ran("create").await, ["web"]);
+    assert_eq!(api.instances("shop", "web").await[0]["state"], "started");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_dependent_deployment_stops_the_removal_of_the_last_instance_of_a_node() {
     const REFUSAL: &str = "existing installations depend on it";
     let shop = Shop::install().await;

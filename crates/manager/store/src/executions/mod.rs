@@ -312,12 +312,14 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
     Ok(())
 }
 
-/// SQL for the later executions that have undone the work of the execution `$1`.
+/// SQL for the later executions that have undone the work of the execution `$1`. A heal or an update may have replaced
+/// the resources that an earlier heal or reinstall was about to delete.
 const SUPERSEDING: &str = "FROM executions e
     JOIN executions later ON later.deployment_row_id = e.deployment_row_id AND later.created_at > e.created_at
     WHERE e.id = $1 AND NOT later.is_dry_run AND later.finished_operations > 0 AND (
         e.workflow_id IN ('install', 'scale', 'heal', 'reinstall')
             AND later.workflow_id IN ('uninstall', 'reinstall')
+        OR e.workflow_id IN ('heal', 'reinstall') AND later.workflow_id IN ('heal', 'update')
         OR e.workflow_id = 'uninstall' AND later.workflow_id IN ('install', 'reinstall'))";
 
 /// Rejects resuming an execution if a later one has undone its work. It would skip the operations that it had

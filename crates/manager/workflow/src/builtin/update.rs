@@ -304,7 +304,7 @@ pub(super) fn graph(
             if name == REINSTALL_UNINSTALL {
                 require_failed_are_reinstalled(parameters, completed, &selected)?;
             }
-            let is_installed_again = |id: &str| planner.difference.started.contains(id);
+            let is_installed_again = |id: &str| name == REINSTALL_UNINSTALL || planner.difference.started.contains(id);
             let graph = uninstall_all(&visible, &selected, ignore_failure || name == ROLLBACK_UNINSTALL, ids)?;
             let graph = with_installed_values(graph).stopping_at_failed_deletes(topology, is_installed_again);
             Ok(graph.keeping_shared_deployments(is_installed_again))

@@ -87,10 +87,15 @@ impl Program {
     ) -> BTreeMap<String, PendingChanges> {
         let parameters = &self.call.parameters;
         let mut pending = BTreeMap::<String, PendingChanges>::new();
-        let mut outdated = PhasePlanner::new(parameters, &[], difference).left_unchanged(topology);
+        let planner = PhasePlanner::new(parameters, &[], difference);
+        let mut outdated = planner.left_unchanged(topology);
         // The install that completes such an instance does not repeat its `create`.
         let is_half_installed = |id: &&str| CREATED_STATES.contains(&topology.state_of(id));
         outdated.extend(installed.keys().map(String::as_str).filter(is_half_installed));
+        // The next attempt at a failed `delete` needs the values of the resource that still exists.
+        let reinstalled = planner.reinstall_reasons(topology);
+        let is_undeleted = |id: &&str| topology.state_of(id) == "deleting" && !reinstalled.contains_key(id);
+        outdated.extend(installed.keys().map(String::as_str).filter(is_undeleted));
         for id in outdated.into_iter().filter(|id| !difference.removed.contains(*id)) {
             let changes = pending.entry(id.to_owned()).or_default();
             changes.pending_reinstall = true;

@@ -181,11 +181,19 @@ impl<'p> PhasePlanner<'p> {
             .collect()
     }
 
+    /// Returns the instances that a reinstall of these covers. It also repeats a `delete` that has failed, and replaces
+    /// a selected instance whose `create` has failed.
     pub(super) fn with_contents<'t>(&self, topology: &'t Topology, roots: BTreeSet<&str>) -> BTreeSet<&'t str> {
         let kept = self.kept(topology);
         let roots: Vec<&str> = roots.into_iter().collect();
         let contained = topology.contained(&roots).into_iter();
-        contained.filter(|id| kept.contains(id)).collect()
+        let selected = self.selected_for_reinstall();
+        let has_failed = |id: &str| match topology.state_of(id) {
+            _ if self.difference.added.contains(id) || self.difference.removed.contains(id) => false,
+            "creating" => selected.contains(id),
+            state => state == "deleting",
+        };
+        contained.filter(|id| kept.contains(id) || has_failed(id)).collect()
     }
 
     /// Returns the instances that the update reinstalls according to the completed phases, each with the reason.
