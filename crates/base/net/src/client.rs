@@ -87,17 +87,6 @@ impl PeerConnector {
         channel(&self.runtime, self.grpc.clone(), name, current)
     }
 
-    /// Returns a gRPC channel to whichever member of the cluster listens at `host:port`.
-    ///
-    /// # Errors
-    /// Fails if the address is malformed.
-    pub fn channel_to_any_member(&self, address: &str) -> Result<Channel, NetError> {
-        let address = address.to_owned();
-        channel(&self.runtime, self.grpc.clone(), ANY_NODE.into(), move || {
-            address.clone()
-        })
-    }
-
     /// Returns a connector whose raw connections use only small packets, which pass an MTU black hole.
     #[must_use]
     pub fn with_small_packets(&self) -> Self {
