@@ -66,7 +66,9 @@ async fn change_component(api: &Api, change: impl FnOnce(&mut Value)) {
     let mut instance = api.instances("shop", "database").await.remove(0);
     change(&mut instance);
     let body = json!({
-        "state": instance["state"], "runtime_properties": instance["runtime_properties"], "version": instance["version"],
+        "state": instance["state"],
+        "runtime_properties": instance["runtime_properties"],
+        "version": instance["version"],
     });
     let request = format!("PATCH /node-instances/{}", instance["id"].as_str().unwrap());
     api.send(&request, body).await;

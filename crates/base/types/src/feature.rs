@@ -4,7 +4,7 @@
 /// new increases it. Code asks for a [`Feature`] and never compares with this constant.
 pub const CLUSTER_VERSION: u32 = 7;
 
-/// The only earlier cluster version in which this build runs beside another release, and to which it can be rolled back.
+/// The only earlier cluster version in which this build runs beside another release, and which it can roll back to.
 pub const PREVIOUS_CLUSTER_VERSION: u32 = CLUSTER_VERSION - 1;
 
 /// Declares the features, each as `Name since VERSION,`. Only the current version may have any, so raising

@@ -82,7 +82,8 @@ fn check_deployments(rows: &mut RowReader, catalog: &mut Catalog<'_>, report: &m
         }
         if has_computed_child_inputs(&node) {
             let reason = "A component computes its child's inputs. If their sources have changed since the install, \
-                          any update applies the new values and may need to reinstall the child's nodes: preview it first";
+                          any update applies the new values and may need to reinstall the child's nodes: \
+                          preview it first";
             report.add_note(reason, deployment.describe("deployment"));
         }
         node_offsets.entry(deployment).or_default().push(offset);

@@ -256,7 +256,8 @@ impl<'p> HealPlanner<'p> {
         let selection = self.named.map(|id| format!(" -p node_instance_id={id}"));
         format!(
             "these instances are unhealthy, and were not reinstalled without consent: {}. {effect}. Give their nodes a \
-             `heal` operation that repairs them in place. To reinstall them instead, run `{}{} -p allow_reinstall=true`",
+             `heal` operation that repairs them in place. To reinstall them instead, run \
+             `{}{} -p allow_reinstall=true`",
             unrepaired.join(", "),
             self.command(),
             selection.unwrap_or_default()
