@@ -317,7 +317,7 @@ async fn results_and_exceptions_map_to_outcomes() {
         ErrorKind::Recoverable
     );
     let unhandled = fixture.fails("plugin.unserializable", json!({})).await;
-    assert!(unhandled.message.contains("rc=1") && unhandled.kind == ErrorKind::NonRecoverable);
+    assert!(unhandled.message.contains("is not JSON") && unhandled.kind == ErrorKind::NonRecoverable);
     let missing = fixture.fails("plugin.nothing", json!({})).await;
     assert!(
         missing.message.contains("has no function named 'nothing'"),
