@@ -40,6 +40,14 @@ impl Gates {
         }
     }
 
+    /// Closes the client gate of a server that hangs, so that clients get an error even if no failover is possible. The
+    /// quorum stays verified, so the gate opens again with the server's next answer.
+    pub(crate) fn close_if_hung(&mut self, is_hung: bool) {
+        if is_hung {
+            self.serving = None;
+        }
+    }
+
     /// Opens the gate to this node's upstream. Call this only between two steps of the task: a server that received WAL
     /// from another primary during its promotion would start a timeline after that primary's.
     pub(crate) fn open_upstream(&mut self, goal: &Goal) {
@@ -200,7 +208,7 @@ impl DriverState {
     }
 
     /// Returns whether the server counts as running, even if it has not answered the last query. The driver then
-    /// keeps its observation and its gates, and takes no step. The coordinator decides whether such a server hangs.
+    /// keeps its observation, and takes no step. The coordinator decides whether such a server is replaced.
     pub(crate) fn is_server_up(&self) -> bool {
         self.is_server_up
     }

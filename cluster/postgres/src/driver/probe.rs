@@ -64,6 +64,10 @@ impl Waits {
             .max_by_key(|(_, wait)| *wait)
     }
 
+    pub(super) fn is_status_query_hung(&self) -> bool {
+        self.status.current() >= STATUS_TIMEOUT.get()
+    }
+
     pub(super) fn stall(&self) -> Stall {
         // An idle standby waits between two keepalive messages, which does not show that its node is slow.
         let timers = [&self.disk, &self.wal, &self.status, &self.response];

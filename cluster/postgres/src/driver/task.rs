@@ -74,6 +74,11 @@ impl DriverTask {
         self.open_upstream(&goal, promised_epoch);
         let server_state = shutdown.run_until(self.view()).await?;
         if server_state.is_none() && self.driver_state.is_server_up() {
+            self.shared.gates.send_if_modified(|gates| {
+                let before = *gates;
+                gates.close_if_hung(self.shared.waits.is_status_query_hung());
+                *gates != before
+            });
             return Some(FAST_TICK);
         }
         let database = self.shared.database_state();
