@@ -176,7 +176,8 @@ mod tests {
         let runtime = RuntimeKind::Services.build_runtime().unwrap();
         let slow_polls = SlowPolls::for_runtime(RuntimeKind::Services);
         let tasks = Tasks::on_runtime(runtime.handle(), "test");
-        let long = SLOW_POLL_THRESHOLD * 2;
+        // On a busy machine, the CPU waits before the poll excuse up to the maximum age of the cached wait time.
+        let long = SCHEDSTAT_MAX_AGE + SLOW_POLL_THRESHOLD * 2;
         runtime.block_on(async {
             tasks.spawn("waits", tokio::time::sleep(long)).join().await.unwrap();
             assert_eq!(slow_polls.blocked(), 0);
