@@ -53,7 +53,10 @@ async fn a_rollback_omits_a_former_parent_that_has_become_a_child() {
     let store = store_with_three_deployments(&server).await;
     set_parents(&store, "dep", &["second", "third"]).await.unwrap();
     let start = empty_update_start();
-    let update = new_update(&start);
+    let mut update = new_update(&start);
+    // A rollback restores only the labels that its update removes.
+    let former_parents = ["second", "third"].map(|parent| json!({"key": "csys-obj-parent", "value": parent}));
+    update.side_effects.former_labels = serde_json::from_value(json!(former_parents)).unwrap();
     let id = ExecutionId(Uuid::now_v7());
     store.update_create(&update, Some(&new_execution(id))).await.unwrap();
     let claim = store.execution_claim(id, 0, "node1", "hash").await.unwrap().unwrap();
