@@ -64,8 +64,10 @@ impl Waits {
             .max_by_key(|(_, wait)| *wait)
     }
 
-    pub(super) fn is_status_query_hung(&self) -> bool {
-        self.status.current() >= STATUS_TIMEOUT.get()
+    /// Returns whether clients should give up. That takes longer than a failover, because a server that is not
+    /// replaced may only be slow, like all the others.
+    pub(super) fn is_hung_for_clients(&self) -> bool {
+        self.status.current() >= SERVER_TIMEOUT.get()
     }
 
     pub(super) fn stall(&self) -> Stall {

@@ -76,7 +76,7 @@ impl DriverTask {
         if server_state.is_none() && self.driver_state.is_server_up() {
             self.shared.gates.send_if_modified(|gates| {
                 let before = *gates;
-                gates.close_if_hung(self.shared.waits.is_status_query_hung());
+                gates.close_if_hung(self.shared.waits.is_hung_for_clients());
                 *gates != before
             });
             return Some(FAST_TICK);

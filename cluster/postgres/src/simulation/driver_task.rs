@@ -19,7 +19,7 @@ use crate::driver::session::ServerState;
 const PROBE_TIMEOUT_MS: u64 = 5000;
 const QUERY_TIMEOUT_MS: u64 = 2000;
 /// How long a server may leave the status query unanswered before its clients are disconnected.
-const STATUS_TIMEOUT_MS: u64 = 4_000;
+const SERVER_TIMEOUT_MS: u64 = 10_000;
 
 impl World {
     /// Accepts a command. The driver persists it and closes the gates before it responds.
@@ -115,7 +115,7 @@ impl World {
         if server_state.is_none() && self.peek(id).driver_state.is_server_up() {
             self.count("query timed out");
             let stall = self.peek(id).server_stall.as_ref();
-            let is_hung = stall.is_some_and(|stall| self.now >= stall.start + STATUS_TIMEOUT_MS);
+            let is_hung = stall.is_some_and(|stall| self.now >= stall.start + SERVER_TIMEOUT_MS);
             self.node(id).gates.close_if_hung(is_hung);
             self.node(id).task = TaskState::Idle { at: self.now };
             return;
