@@ -447,9 +447,14 @@ impl Shared {
     /// Closes every gate that the goal does not allow. Only the task opens gates, once the server is in the required
     /// state.
     fn close_gates(&self, goal: &Goal) {
+        self.change_gates(|gates| gates.close(goal));
+    }
+
+    /// Wakes the gates' watchers only if a gate has really changed.
+    fn change_gates(&self, change: impl FnOnce(&mut Gates)) {
         self.gates.send_if_modified(|gates| {
             let before = *gates;
-            gates.close(goal);
+            change(gates);
             *gates != before
         });
     }

@@ -74,11 +74,8 @@ impl DriverTask {
         self.open_upstream(&goal, promised_epoch);
         let server_state = shutdown.run_until(self.view()).await?;
         if server_state.is_none() && self.driver_state.is_server_up() {
-            self.shared.gates.send_if_modified(|gates| {
-                let before = *gates;
-                gates.close_if_hung(self.shared.waits.is_hung_for_clients());
-                *gates != before
-            });
+            let is_hung = self.shared.waits.is_hung_for_clients();
+            self.shared.change_gates(|gates| gates.close_if_hung(is_hung));
             return Some(FAST_TICK);
         }
         let database = self.shared.database_state();
@@ -181,11 +178,8 @@ impl DriverTask {
         }
         let observation = self.driver_state.observe(view, promised_epoch);
         self.shared.acknowledged.send_replace(self.driver_state.acknowledged);
-        self.shared.gates.send_if_modified(|gates| {
-            let before = *gates;
-            gates.close_if_unverified(&self.driver_state);
-            *gates != before
-        });
+        self.shared
+            .change_gates(|gates| gates.close_if_unverified(&self.driver_state));
         self.shared.observation.send_if_modified(|old| {
             let changed = *old != observation;
             *old = observation;
@@ -370,11 +364,7 @@ impl DriverTask {
             _ => false,
         };
         if is_still_primary {
-            self.shared.gates.send_if_modified(|gates| {
-                let before = *gates;
-                open(gates);
-                *gates != before
-            });
+            self.shared.change_gates(open);
         }
     }
 
@@ -385,11 +375,7 @@ impl DriverTask {
         }
         let promise = self.shared.promise.lock();
         if promise.epoch == promised_epoch && promise.goal(&self.shared.database_state(), self.shared.me) == *goal {
-            self.shared.gates.send_if_modified(|gates| {
-                let before = *gates;
-                gates.open_upstream(goal);
-                *gates != before
-            });
+            self.shared.change_gates(|gates| gates.open_upstream(goal));
         }
     }
 

@@ -104,3 +104,26 @@ fn a_primary_that_stays_stalled_is_reported_and_replaced() {
     drop(stall);
     wait("the old primary to stream", || one.is_streaming());
 }
+
+#[test]
+fn a_hung_primary_without_a_successor_disconnects_its_clients_and_serves_again_afterwards() {
+    let (_root, [one, two, three]) = start_cluster();
+    let all = [&one, &two, &three];
+    wait_until_healthy(all);
+    let epoch = || one.consensus.state().borrow().database().last_epoch;
+    let first_epoch = epoch();
+    let session = two.runtime().block_on(two.session());
+    let uncommitted = session.batch_execute("BEGIN; INSERT INTO t VALUES (1)");
+    two.runtime().block_on(uncommitted).unwrap();
+    let stall = Stall::of_servers(&all);
+
+    wait("the end of the session", || session.is_closed());
+    assert!(all.iter().all(|node| !node.database.status().healthy));
+
+    drop(stall);
+    wait("a write", || {
+        two.execute("INSERT INTO t VALUES (2) ON CONFLICT DO NOTHING").is_ok()
+    });
+    assert_eq!(three.execute("SELECT n FROM t").unwrap(), [2]);
+    assert_eq!(epoch(), first_epoch);
+}
