@@ -186,8 +186,7 @@ pub(super) fn require_consent(planner: &PhasePlanner<'_>, topology: &Topology) -
     let message = format!(
         "only a reinstall can apply the changes of these instances: {}. It would delete: {}. Nothing was changed. Give \
          their nodes an `update` operation that applies the changes in place. To reinstall them instead, repeat your \
-         command with these options: `cfy deployments update {} {}`. With `--skip-reinstall`, the changes are only \
-         stored",
+         `cfy deployments update {}` command, and add `{}`. With `--skip-reinstall`, the changes are only stored",
         Vec::from_iter(withheld).join(", "),
         Vec::from_iter(deleted).join(", "),
         topology.deployment,
