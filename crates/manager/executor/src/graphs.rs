@@ -5,8 +5,8 @@ use conclave_runtime::compute;
 use conclave_store::{
     InstanceChange, InstanceCheckResult, JsonText, Masked, NewGraph, Progress, StoreError, StoredOperation, Transition,
 };
-use conclave_types::{ExecutionStatus, GraphId, OperationState};
-use conclave_workflow::{ALLOW_REINSTALL_LABEL, Graph, Phase, Program, Step, Task, TaskKind, Topology};
+use conclave_types::{ALLOW_REINSTALL_LABEL, ExecutionStatus, GraphId, OperationState};
+use conclave_workflow::{Graph, Phase, Program, Step, Task, TaskKind, Topology};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 

@@ -61,7 +61,6 @@ mod workflow_recorder;
 pub use assumptions::Assumptions;
 pub use availability::violated_availability_rule;
 pub use conclave_operations::component;
-pub use conclave_workflow::ALLOW_REINSTALL_LABEL;
 pub use conclave_workflow::{ChildWorkflow, PendingChanges};
 pub use create::StartExecutionRequest;
 pub use data::{Audience, ChildValue, DataError, DeploymentData, Evaluated, Section};

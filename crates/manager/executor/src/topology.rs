@@ -2,8 +2,9 @@
 //! column is malformed.
 
 use conclave_store::{DeploymentRows, FoldedNode, NewInstance, NewNode};
+use conclave_types::ALLOW_REINSTALL_LABEL;
+use conclave_workflow::Topology;
 use conclave_workflow::rows::{Node, NodeInstance, null_as_default};
-use conclave_workflow::{ALLOW_REINSTALL_LABEL, Topology};
 use serde_json::{Result, Value};
 
 pub(crate) fn stored_topology(rows: &DeploymentRows) -> Result<Topology> {

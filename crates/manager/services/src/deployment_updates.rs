@@ -5,13 +5,14 @@ use std::collections::HashMap;
 use conclave_auth::Permission;
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::deployment::evaluate_settings;
-use conclave_executor::{ALLOW_REINSTALL_LABEL, ExecutionGroupRequest, UpdateDeploymentRequest, UpdatePlan};
+use conclave_executor::{ExecutionGroupRequest, UpdateDeploymentRequest, UpdatePlan};
 use conclave_model::stored::{self, PlanMetadata};
 use conclave_model::{
     Deployment, DeploymentId, DeploymentUpdate, ErrorCode, NodeInstance, NodeInstanceId, StartUpdate, Strictness,
     TenantName, UpdateId,
 };
 use conclave_store::{COMPONENT_LABEL, SideEffects, WritableResource};
+use conclave_types::ALLOW_REINSTALL_LABEL;
 use uuid::Uuid;
 
 use crate::component_preview::{TreePreview, uninstalled_instances};

@@ -1,12 +1,12 @@
 //! Labels of blueprints and deployments. Parses them from requests and blueprints, and converts them to the form that
 //! is stored and returned by the API.
 
-use conclave_executor::ALLOW_REINSTALL_LABEL;
 use conclave_model::stored::DeclaredLabels;
 use conclave_model::{JsonObject, Label};
 use conclave_runtime::clock;
 use conclave_store::COMPONENT_LABEL;
 use conclave_store::PROTECTION_LABEL;
+use conclave_types::ALLOW_REINSTALL_LABEL;
 use serde_json::Value;
 use unicode_normalization::UnicodeNormalization;
 

@@ -24,8 +24,8 @@ mod stored;
 mod topology;
 
 pub use builtin::{
-    ALLOW_REINSTALL_LABEL, Action, Change, Consent, Effect, Effects, Forecast, KeptCount, Link, MissingConsent,
-    NextAction, PendingChanges, Phase, PlanError, Program, RollbackResult, Scaling, UpdateDiff, WorkflowCall,
+    Action, Change, Consent, Effect, Effects, Forecast, KeptCount, Link, MissingConsent, NextAction, PendingChanges,
+    Phase, PlanError, Program, RollbackResult, Scaling, UpdateDiff, WorkflowCall,
 };
 pub use composition::{ChildWorkflow, Composition};
 pub use engine::{

@@ -23,7 +23,7 @@ pub struct Topology {
     positions: HashMap<String, usize>,
     /// Whether an uninstall of the whole deployment has begun since its last install. Only `heal` and `scale` need it.
     pub is_uninstalled: bool,
-    /// The values of the label [`crate::ALLOW_REINSTALL_LABEL`]. Only the consent to a deletion needs them.
+    /// The values of the label [`conclave_types::ALLOW_REINSTALL_LABEL`]. Only the consent to a deletion needs them.
     pub disposable: BTreeSet<String>,
     /// The deployment's ID, for the commands that messages advise.
     pub deployment: String,

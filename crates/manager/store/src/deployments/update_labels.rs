@@ -2,13 +2,12 @@
 //! names, because users can edit the others meanwhile.
 
 use conclave_model::Label;
+use conclave_types::ALLOW_REINSTALL_LABEL;
 use tokio_postgres::types::Json;
 
 use crate::connection::Transaction;
 use crate::executions::execution_ownership::ClaimedExecution;
 use crate::{PROTECTION_LABEL, StoreError};
-
-const ALLOW_REINSTALL_LABEL: &str = "csys-allow-reinstall";
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum UpdateStage {

@@ -5,6 +5,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
+use conclave_types::ALLOW_REINSTALL_LABEL;
 use serde_json::Value;
 
 use super::update_selection::PhasePlanner;
@@ -13,9 +14,7 @@ use crate::graph::Graph;
 use crate::lifecycle::LIFECYCLE;
 use crate::topology::Topology;
 
-/// The key of the deployment's label that names the nodes which a workflow may reinstall unasked.
-pub const ALLOW_REINSTALL_LABEL: &str = "csys-allow-reinstall";
-/// The value of that label which names every node.
+/// The value of [`ALLOW_REINSTALL_LABEL`] that names every node.
 const ALL_NODES: &str = "all";
 
 /// The instances that one phase of an execution may delete. The default value consents to everything.

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use conclave_types::OperationState;
 use serde_json::Value;
 
-pub use consent::{ALLOW_REINSTALL_LABEL, Consent, MissingConsent};
+pub use consent::{Consent, MissingConsent};
 pub use forecast::{Action, Change, Effects, Forecast};
 pub use scale::Scaling;
 use update::UPDATE_OPERATIONS;
