@@ -10,12 +10,12 @@ from cloudify_rest_client.exceptions import CloudifyClientError
 
 
 def merges(**_):
-    """Somebody else changes the instance between its reading and its update: the update is refused, until it merges the two."""
+    """Another client changes the same key before the update, which is refused until a handler merges the two."""
     instance = ctx.instance
     instance.runtime_properties['mine'] = 1
     client = get_rest_client()
     seen = client.node_instances.get(instance.id)
-    theirs = dict(seen.runtime_properties, theirs=2)
+    theirs = dict(seen.runtime_properties, mine=0, theirs=2)
     client.node_instances.update(seen.id, state=seen.state, runtime_properties=theirs, version=seen.version)
     try:
         instance.update()

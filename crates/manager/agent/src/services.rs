@@ -1,6 +1,7 @@
 //! The channel between an operation on a host and the managers.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use conclave_agent_protocol::{TaskLogLine, TaskRequest};
@@ -25,6 +26,7 @@ pub(crate) struct HostChannel {
     token: Credential,
     /// The log line queue. `None` marks its end.
     lines: mpsc::Sender<Option<TaskLogLine>>,
+    has_retried: AtomicBool,
 }
 
 impl HostChannel {
@@ -80,6 +82,7 @@ impl HostChannel {
                 managers: agent.managers.clone(),
                 token: call.token.clone(),
                 lines,
+                has_retried: AtomicBool::new(false),
             })),
             forwarding,
         )
@@ -93,7 +96,18 @@ impl HostChannel {
 #[async_trait::async_trait]
 impl TaskChannel for HostChannel {
     async fn send_request(&self, request: &TaskRequest) -> Result<Bytes, ManagerError> {
-        self.managers.send_for_task(self.token.expose(), request).await
+        let token = self.token.expose();
+        match self.managers.send_once_for_task(token, request).await {
+            Err(ManagerError::Unreachable(_) | ManagerError::OutOfSpace(_)) => {
+                self.has_retried.store(true, Ordering::Relaxed);
+                self.managers.send_for_task(token, request).await
+            }
+            response => response,
+        }
+    }
+
+    fn take_retry_flag(&self) -> bool {
+        self.has_retried.swap(false, Ordering::Relaxed)
     }
 
     async fn queue_line(&self, line: TaskLogLine) {

@@ -60,7 +60,7 @@ mod workflow_recorder;
 
 pub use assumptions::Assumptions;
 pub use availability::violated_availability_rule;
-pub use conclave_operations::component;
+pub use conclave_operations::{component, property_limit};
 pub use conclave_workflow::{ChildWorkflow, PendingChanges};
 pub use create::StartExecutionRequest;
 pub use data::{Audience, ChildValue, DataError, DeploymentData, Evaluated, Section};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use conclave_agent_protocol::TaskLogLine;
 use conclave_events::EventSink;
-use conclave_operations::{NodeWithInstance, OperationServices, Origin, ServiceError};
+use conclave_operations::{NodeWithInstance, OperationServices, Origin, ServiceError, property_limit};
 use conclave_runtime::{Retry, clock};
 use conclave_store::{
     ClaimedExecution, InstancePatch, Store, StoreError, StoredBlueprint, Transient, retry_on_unavailable,
@@ -224,6 +224,7 @@ impl OperationServices for ManagerOperationServices {
         version: i32,
         properties: &Map<String, Value>,
     ) -> Result<i32, ServiceError> {
+        property_limit::check(properties).map_err(|exceeded| ServiceError::Failed(exceeded.to_string()))?;
         let patch = InstancePatch {
             version,
             runtime_properties: Some(Value::Object(properties.clone())),

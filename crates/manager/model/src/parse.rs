@@ -99,7 +99,8 @@ fn normalize(
     strictness: Strictness,
     depth: usize,
 ) -> Result<(), InvalidInput> {
-    if depth > MAX_DEPTH {
+    // The level of the body itself does not count, so that each of its fields can have all the levels.
+    if depth > MAX_DEPTH + 1 {
         return Err(InvalidInput(format!("{path:.60}: it has more than {MAX_DEPTH} levels")));
     }
     if let Err(expected) = coerce(schema, value) {

@@ -41,6 +41,8 @@ mod inherited_proxy;
 mod lease_guard;
 mod no_proxy;
 mod outcome;
+pub mod property_limit;
+mod property_merge;
 mod proxy;
 mod python;
 mod python_text;

@@ -133,13 +133,29 @@ impl Session {
         }
     }
 
-    async fn write(&self, model: &mut CtxModel, dirty: DirtyProperties) -> Result<(), ServiceError> {
+    /// Stores changed properties, and merges them with the changes of other writers. Each repetition means that another
+    /// writer has succeeded, so the loop ends.
+    async fn write(&self, model: &mut CtxModel, mut dirty: DirtyProperties) -> Result<(), ServiceError> {
         let services = &self.external.services;
-        let version = services
-            .update_instance(&dirty.instance_id, dirty.version, &dirty.runtime_properties)
-            .await?;
-        model.mark_written(dirty, version);
-        Ok(())
+        loop {
+            let written = services
+                .update_instance(&dirty.instance_id, dirty.version, &dirty.runtime_properties)
+                .await;
+            let conflict = match written {
+                Ok(version) => {
+                    model.mark_written(dirty, version);
+                    return Ok(());
+                }
+                Err(conflict @ ServiceError::Conflict(_)) => conflict,
+                Err(error) => return Err(error),
+            };
+            let current = services
+                .instances(std::slice::from_ref(&dirty.instance_id))
+                .await?
+                .pop();
+            let rebased = current.and_then(|current| model.rebase(&dirty, current.instance));
+            dirty = rebased.ok_or(conflict)?;
+        }
     }
 }
 

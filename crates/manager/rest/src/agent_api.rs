@@ -12,7 +12,7 @@ use conclave_agent_manager::AgentManagerError;
 use conclave_agent_protocol::{Heartbeat, HeartbeatResponse, PROGRAM, TaskRequest};
 use conclave_auth::secret_hash;
 use conclave_runtime::{Payer, Reservation};
-use conclave_services::{Error, Result};
+use conclave_services::{Error, Result, property_limit};
 use conclave_store::{AgentRow, RemoteTask, StoreError};
 use conclave_types::Credential;
 use serde_json::{Value, json};
@@ -23,8 +23,6 @@ use crate::input::{header_str, query_pairs};
 use crate::request_memory::read_body;
 use crate::state::RestState;
 
-/// Maximum size of a task request. The result of an operation can be up to 32 MiB.
-const TASK_BYTES_MAX: usize = 40 << 20;
 const HEARTBEAT_BYTES_MAX: usize = 2048;
 
 /// Returns the routes under `/agent`.
@@ -177,7 +175,8 @@ pub(crate) async fn read_task_request(
     body: Body,
 ) -> Result<(TaskRequest, Reservation)> {
     let reservation = state.memory.reserve(payer);
-    let bytes = read_body(&reservation, body, TASK_BYTES_MAX).await?;
+    // No other task request is as large as an update of runtime properties.
+    let bytes = read_body(&reservation, body, property_limit::MAX_REQUEST_BYTES).await?;
     let request = serde_json::from_slice(&bytes)
         .map_err(|error| Error::bad_request(format!("the request is invalid: {error}")))?;
     Ok((request, reservation))

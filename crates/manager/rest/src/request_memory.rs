@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody as _, to_bytes};
+use axum::body::{Body, BodyDataStream, HttpBody as _, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::Method;
 use axum::http::header::CONTENT_LENGTH;
@@ -23,6 +23,9 @@ use crate::state::RestState;
 /// The memory that one parsed JSON value takes, with the copies that handlers make.
 const BYTES_PER_VALUE: usize = 160;
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
+/// The most bytes that are discarded after a body was rejected, and the longest pause between them.
+const DISCARD_BYTES_MAX: usize = 2 << 30;
+const DISCARD_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time after which a read that waits for memory gets a 503.
 const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -30,37 +33,80 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MemoryBusy;
 
-/// Returns the memory that JSON needs once it is parsed, which can be 70 times the size of its text.
+/// Estimates the memory that JSON needs once it is parsed, which can be 70 times the size of its text.
+#[derive(Default)]
+struct ParsedSize {
+    is_in_string: bool,
+    is_escaped: bool,
+}
+
+impl ParsedSize {
+    /// Returns the memory for the next part of the text. Punctuation within a string does not count as values.
+    fn of_chunk(&mut self, chunk: &[u8]) -> usize {
+        let mut values = 0;
+        for byte in chunk {
+            match byte {
+                _ if self.is_escaped => self.is_escaped = false,
+                b'\\' if self.is_in_string => self.is_escaped = true,
+                b'"' => self.is_in_string = !self.is_in_string,
+                b',' | b'[' | b':' if !self.is_in_string => values += 1,
+                _ => {}
+            }
+        }
+        3 * chunk.len() + values * BYTES_PER_VALUE
+    }
+}
+
+/// Returns the memory that a complete JSON text needs once it is parsed.
 pub(crate) fn parsed_size(json: &[u8]) -> usize {
-    let values = json.iter().filter(|byte| matches!(byte, b',' | b'[' | b':')).count();
-    3 * json.len() + values * BYTES_PER_VALUE
+    ParsedSize::default().of_chunk(json)
 }
 
 /// Reads a body of at most `limit` bytes. Keep the reservation for as long as the parsed body.
 pub(crate) async fn read_body(reservation: &Reservation, body: Body, limit: usize) -> Result<Bytes> {
-    let too_large = |message| Error::bad_request(message).with_status(413);
+    let mut chunks = body.into_data_stream();
     let reading = async {
-        let mut chunks = body.into_data_stream();
-        let mut content = Vec::new();
-        while let Some(chunk) = chunks.next().await {
-            let chunk =
-                chunk.map_err(|error| Error::bad_request(format!("failed to read the request body: {error}")))?;
-            if content.len() + chunk.len() > limit {
-                return Err(too_large(format!("the request body is larger than {limit} bytes")));
-            }
-            match reservation.add(parsed_size(&chunk)) {
-                Ok(()) => content.extend_from_slice(&chunk),
-                Err(MemoryShortage::TooLarge { limit_mb }) => {
-                    let message = format!("the request body would need more than {limit_mb} MB of memory");
-                    return Err(too_large(message));
-                }
-                Err(busy) => return Err(busy.into()),
-            }
+        let content = collect(reservation, &mut chunks, limit).await;
+        if content.is_err() {
+            reservation.clear();
+            discard(&mut chunks).await;
         }
-        Ok(content.into())
+        content
     };
     let timed_out = |_| Error::bad_request("timed out reading the request body");
     tokio::time::timeout(READ_TIMEOUT, reading).await.map_err(timed_out)?
+}
+
+async fn collect(reservation: &Reservation, chunks: &mut BodyDataStream, limit: usize) -> Result<Bytes> {
+    let too_large = |message| Error::bad_request(message).with_status(413);
+    let mut size = ParsedSize::default();
+    let mut content = Vec::new();
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| Error::bad_request(format!("failed to read the request body: {error}")))?;
+        if content.len() + chunk.len() > limit {
+            return Err(too_large(format!("the request body is larger than {limit} bytes")));
+        }
+        match reservation.add(size.of_chunk(&chunk)) {
+            Ok(()) => content.extend_from_slice(&chunk),
+            Err(MemoryShortage::TooLarge { limit_mb }) => {
+                let message = format!("the request body would need more than {limit_mb} MB of memory");
+                return Err(too_large(message));
+            }
+            Err(busy) => return Err(busy.into()),
+        }
+    }
+    Ok(content.into())
+}
+
+/// Reads the rest of a rejected body. The server drains only a small body by itself. A client that is still sending
+/// would see a broken connection instead of the error, and Cloudify's library would then retry forever.
+async fn discard(chunks: &mut BodyDataStream) {
+    let mut discarded = 0;
+    while discarded < DISCARD_BYTES_MAX
+        && let Ok(Some(Ok(chunk))) = tokio::time::timeout(DISCARD_IDLE_TIMEOUT, chunks.next()).await
+    {
+        discarded += chunk.len();
+    }
 }
 
 /// Serves a read with a reservation, which [`limit_reads`] then finds in the response.
@@ -143,6 +189,10 @@ mod tests {
         };
         assert_eq!(read("a".repeat(3 << 20)).await.err(), Some(413));
         assert_eq!(read("0,".repeat(50_000)).await.err(), Some(413));
+        assert!(
+            read(format!("\"\\\"{}\"", "0,".repeat(50_000))).await.is_ok(),
+            "a string is one value"
+        );
         let _first = read("a".repeat(1 << 20)).await.unwrap();
         assert_eq!(read("a".repeat(1 << 20)).await.err(), Some(503));
         assert!(read("{}".into()).await.is_ok());

@@ -83,6 +83,7 @@ use conclave_net::{EgressFilter, HttpsClient, TrustedCas};
 use conclave_runtime::{Live, TempWorkDir, block_on, spawn_blocking_future};
 use conclave_store::request_transaction;
 
+pub use conclave_executor::property_limit;
 pub use affected::AffectedObjects;
 pub use cloudify_status::cloudify_status;
 pub use cluster::{BrokerView, ClusterError, ClusterView, Invitation, NodeView, version};

@@ -1,15 +1,25 @@
 //! Reads and changes node instances, and their number.
 
+use conclave_executor::property_limit::{self, LimitExceeded};
 use conclave_model::{
     ErrorCode, Evaluation, Force, Modification, ModificationId, NodeInstance, NodeInstanceId, StartModification,
     UpdateNodeInstance,
 };
 use conclave_store::{InstancePatch, MaskSubject, StoreError, retry_on_unavailable};
+use serde_json::Value;
 
 use crate::{Error, Result, Session};
 
 fn mask_subject(instance: &NodeInstance) -> MaskSubject {
     MaskSubject::Deployment(instance.owner.tenant_name.clone(), instance.deployment_id.clone())
+}
+
+fn limit_error(exceeded: LimitExceeded) -> Error {
+    let error = Error::bad_request(exceeded.to_string());
+    match exceeded {
+        LimitExceeded::Size => error.with_status(413),
+        LimitExceeded::Depth => error,
+    }
 }
 
 impl Session {
@@ -37,6 +47,9 @@ impl Session {
         let has_properties = patch.runtime_properties.is_some() || patch.system_properties.is_some();
         if has_properties && !self.principal.sees_all_secrets(target.tenant()) {
             self.restore_masked(&id, &mut patch).await?;
+        }
+        if let Some(Value::Object(properties)) = &patch.runtime_properties {
+            property_limit::check(properties).map_err(limit_error)?;
         }
         self.store.node_instance_update(&target, &id, &patch).await?;
         // The update is committed, so the read is retried. A 503 at this point would make the client repeat the update.

@@ -21,10 +21,8 @@ pub trait TaskChannel: Send + Sync {
     /// Queues a log line. It waits while the queue is full.
     async fn queue_line(&self, line: TaskLogLine);
 
-    /// Returns whether a request may have reached the managers more than once.
-    fn may_have_retried(&self) -> bool {
-        true
-    }
+    /// Returns whether a request since the previous call may have reached the managers more than once.
+    fn take_retry_flag(&self) -> bool;
 
     /// See [`OperationServices::environment`].
     async fn environment(&self, _need: &PluginSpec) -> Option<Result<Environment, OperationError>> {
@@ -94,9 +92,11 @@ impl<C: TaskChannel> OperationServices for TaskServices<C> {
         let updated = self
             .request_json(id, &TaskRequest::Update(id.to_owned(), version, properties.clone()))
             .await;
-        // A manager may have stored the properties and died before it responded.
+        let was_retried = self.0.take_retry_flag();
+        // A manager may have stored the properties and died before it responded. Without a retry, equal values were
+        // written by another operation, which is a real conflict.
         if matches!(updated, Err(ServiceError::Conflict(_)))
-            && self.0.may_have_retried()
+            && was_retried
             && let Some(current) = self.instances(&[id.to_owned()]).await?.pop()
             && current.instance.runtime_properties == *properties
         {

@@ -16,6 +16,12 @@ pub trait TaskRequests {
     /// [`ManagerError::Rejected`], with status 401 if the task is no longer open.
     async fn send_for_task(&self, token: &str, task_request: &TaskRequest) -> Result<Bytes, ManagerError>;
 
+    /// Sends a request on behalf of a task to one manager.
+    ///
+    /// # Errors
+    /// After [`ManagerError::Unreachable`], the outcome is unknown.
+    async fn send_once_for_task(&self, token: &str, task_request: &TaskRequest) -> Result<Bytes, ManagerError>;
+
     /// Delivers a task's result, or a failure if the managers cannot store that result.
     async fn reply(&self, token: &str, outcome: Outcome);
 }
@@ -23,12 +29,12 @@ pub trait TaskRequests {
 #[async_trait::async_trait]
 impl TaskRequests for ManagerClient {
     async fn send_for_task(&self, token: &str, task_request: &TaskRequest) -> Result<Bytes, ManagerError> {
-        let path = match self.options.secret_header {
-            Some((WORKER_HEADER, _)) => "/worker/task",
-            _ => "/agent/task",
-        };
-        let request = ManagerRequest::post(path, task_request)?.with_header("execution-token", token);
-        self.send(&request, Duration::MAX).await
+        self.send(&http_request(self, token, task_request)?, Duration::MAX)
+            .await
+    }
+
+    async fn send_once_for_task(&self, token: &str, task_request: &TaskRequest) -> Result<Bytes, ManagerError> {
+        self.send_once(&http_request(self, token, task_request)?).await
     }
 
     async fn reply(&self, token: &str, outcome: Outcome) {
@@ -48,4 +54,12 @@ impl TaskRequests for ManagerClient {
             tracing::info!(%error, "no manager is waiting for this result any more");
         }
     }
+}
+
+fn http_request(client: &ManagerClient, token: &str, request: &TaskRequest) -> Result<ManagerRequest, ManagerError> {
+    let path = match client.options.secret_header {
+        Some((WORKER_HEADER, _)) => "/worker/task",
+        _ => "/agent/task",
+    };
+    Ok(ManagerRequest::post(path, request)?.with_header("execution-token", token))
 }

@@ -10,6 +10,7 @@ mod metrics;
 mod networks;
 mod restored;
 mod restricted_host;
+mod runtime_properties;
 mod sessions;
 mod shop;
 

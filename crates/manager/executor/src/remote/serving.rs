@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use conclave_agent_protocol::{ManagerExitReport, TaskLogLine, TaskRequest};
 use conclave_auth::secret_hash;
-use conclave_operations::{OperationServices, Outcome, ServiceError};
+use conclave_operations::{OperationServices, Outcome, ServiceError, property_limit};
 use conclave_store::{AgentRow, InstancePatch, RemoteTask, StoreError};
 use conclave_types::EventRecord;
 use conclave_types::Wagon;
@@ -106,6 +106,7 @@ impl Executor {
                 if id != attempt.task.instance && ends.is_none_or(|ends| id != ends.source && id != ends.target) {
                     return Err(StoreError::NotFound(id).into());
                 }
+                property_limit::check(&properties).map_err(|exceeded| StoreError::Illegal(exceeded.to_string()))?;
                 let patch = InstancePatch {
                     version,
                     runtime_properties: Some(properties.into()),

@@ -1,69 +1,72 @@
-//! Limits the runtime properties that a script can build up in the shared worker.
+//! Applies the limit on runtime properties to each change of a script, so that only that change fails.
 
 use serde_json::{Map, Value};
 
-use super::CtxError;
+use super::path;
+use crate::call::EndOfRelationship;
+use crate::property_limit::{BYTES_PER_VALUE, LimitExceeded, check_depth, check_size, size_of_map, size_of_value};
 
-const MAX_BYTES: usize = 128 << 20;
-/// The memory that a value takes in addition to its text, roughly.
-const BYTES_PER_VALUE: usize = 100;
-/// Deeper values cannot be read back from the database, and much deeper ones overflow the stack.
-const MAX_DEPTH: usize = 100;
-
-/// An upper bound on the memory of an operation's runtime properties.
+/// An upper bound on the size of the instance that was changed last. It ignores what was overwritten or removed, so
+/// the properties are measured again when it reaches the limit.
 #[derive(Debug, Default)]
 pub(super) struct Budget {
-    /// `None` until the first change.
-    estimate: Option<usize>,
+    estimate: Option<(EndOfRelationship, usize)>,
 }
 
-impl Budget {
-    /// Admits a value at a path of `depth` segments. `properties` is measured only when the estimate reaches the limit,
-    /// because the estimate ignores what was overwritten or removed.
-    pub(super) fn admit<'p>(
-        &mut self,
+/// The effect of one `ctx` command on the size of an instance's runtime properties.
+pub(super) struct SizeChange {
+    added: usize,
+    replaced: usize,
+}
+
+impl SizeChange {
+    /// Measures the assignment of a value to a path.
+    pub(super) fn of_assignment(
+        properties: &Map<String, Value>,
         key: &str,
-        depth: usize,
         value: &Value,
-        properties: impl Iterator<Item = &'p Map<String, Value>>,
-    ) -> Result<(), CtxError> {
-        if depth + depth_of(value) > MAX_DEPTH {
-            return Err(CtxError::runtime(format!(
-                "runtime properties must not be nested more than {MAX_DEPTH} levels deep"
-            )));
+    ) -> Result<Self, LimitExceeded> {
+        let segments = key.split('.').count();
+        check_depth(segments, value)?;
+        // An assignment treats a final index as a part of the key, so it does not replace that item.
+        let previous = path::get(properties, key).ok().filter(|_| !key.ends_with(']'));
+        Ok(Self {
+            added: key.len() + (segments - 1) * BYTES_PER_VALUE + size_of_value(value),
+            replaced: previous.map_or(0, size_of_value),
+        })
+    }
+
+    /// Measures the assignment of several top-level keys.
+    pub(super) fn of_update(
+        properties: &Map<String, Value>,
+        entries: &Map<String, Value>,
+    ) -> Result<Self, LimitExceeded> {
+        for value in entries.values() {
+            check_depth(1, value)?;
         }
-        let added = key.len() + depth * BYTES_PER_VALUE + bytes_of(value);
-        let used = self.estimate.filter(|estimate| estimate + added <= MAX_BYTES);
-        let used = used.unwrap_or_else(|| properties.map(bytes_of_map).sum());
-        if used + added > MAX_BYTES {
-            let limit = MAX_BYTES >> 20;
-            return Err(CtxError::runtime(format!(
-                "runtime properties must not take more than {limit} MiB; use a file"
-            )));
-        }
-        self.estimate = Some(used + added);
-        Ok(())
+        let previous = entries.keys().filter_map(|key| properties.get(key));
+        Ok(Self {
+            added: size_of_map(entries),
+            replaced: previous.map(size_of_value).sum(),
+        })
     }
 }
 
-fn bytes_of_map(map: &Map<String, Value>) -> usize {
-    map.iter().map(|(key, value)| key.len() + bytes_of(value)).sum()
-}
-
-fn bytes_of(value: &Value) -> usize {
-    let contents = match value {
-        Value::String(text) => text.len(),
-        Value::Array(items) => items.iter().map(bytes_of).sum(),
-        Value::Object(map) => bytes_of_map(map),
-        _ => 0,
-    };
-    BYTES_PER_VALUE + contents
-}
-
-fn depth_of(value: &Value) -> usize {
-    match value {
-        Value::Array(items) => 1 + items.iter().map(depth_of).max().unwrap_or_default(),
-        Value::Object(map) => 1 + map.values().map(depth_of).max().unwrap_or_default(),
-        _ => 0,
+impl Budget {
+    pub(super) fn admit(
+        &mut self,
+        which: EndOfRelationship,
+        properties: &Map<String, Value>,
+        change: &SizeChange,
+    ) -> Result<(), LimitExceeded> {
+        let size = match self.estimate {
+            Some((end, estimate)) if end == which && check_size(estimate + change.added).is_ok() => {
+                estimate + change.added
+            }
+            _ => size_of_map(properties) - change.replaced + change.added,
+        };
+        check_size(size)?;
+        self.estimate = Some((which, size));
+        Ok(())
     }
 }

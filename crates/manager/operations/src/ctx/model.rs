@@ -4,11 +4,13 @@ use serde_json::{Map, Value, json};
 
 use super::arguments::{Arguments, CtxError};
 use super::attributes::{CtxAttribute, Function};
-use super::budget::Budget;
+use super::budget::{Budget, SizeChange};
 use super::path;
 use super::query::ManagerQuery;
-use crate::call::{EndOfRelationship, NodeWithInstance, OperationCall};
+use crate::call::{EndOfRelationship, InstanceView, NodeWithInstance, OperationCall};
 use crate::outcome::OperationError;
+use crate::property_limit::LimitExceeded;
+use crate::property_merge::merge;
 use crate::python_text;
 use crate::services::Origin;
 
@@ -200,6 +202,28 @@ impl CtxModel {
         if let Some(end) = self.call.subject.end_mut(which) {
             *end = current;
         }
+        self.budget = Budget::default();
+    }
+
+    /// Applies the changes in `dirty` to a newer version of its instance, and returns the properties to write. Returns
+    /// `None`, and changes nothing, if another writer has changed the same key.
+    pub(crate) fn rebase(&mut self, dirty: &DirtyProperties, current: InstanceView) -> Option<DirtyProperties> {
+        if current.version <= dirty.version {
+            return None;
+        }
+        let (_, stored) = self.stored.iter_mut().find(|(end, _)| *end == dirty.end)?;
+        let merged = merge(stored, &dirty.runtime_properties, &current.runtime_properties)?;
+        let instance = &mut self.call.subject.end_mut(dirty.end)?.instance;
+        instance.version = current.version;
+        instance.runtime_properties.clone_from(&merged);
+        *stored = current.runtime_properties;
+        self.budget = Budget::default();
+        Some(DirtyProperties {
+            end: dirty.end,
+            instance_id: current.id,
+            version: current.version,
+            runtime_properties: merged,
+        })
     }
 
     /// Records that the runtime properties in `dirty` were stored as `version`.
@@ -267,7 +291,7 @@ impl CtxModel {
     fn runtime_properties(&mut self, which: EndOfRelationship, rest: &[Value]) -> Result<Step, CtxError> {
         if let [key, value] = rest {
             let key = python_text::display(key);
-            self.admit(&key, key.split('.').count(), value)?;
+            self.admit(which, |properties| SizeChange::of_assignment(properties, &key, value))?;
         }
         let properties = self.properties_mut(which)?;
         match rest {
@@ -286,21 +310,19 @@ impl CtxModel {
         }
     }
 
-    fn admit(&mut self, key: &str, depth: usize, value: &Value) -> Result<(), CtxError> {
-        let ends = self
-            .stored
-            .iter()
-            .filter_map(|(which, _)| self.call.subject.end(*which));
-        self.budget
-            .admit(key, depth, value, ends.map(|end| &end.instance.runtime_properties))
+    fn admit(
+        &mut self,
+        which: EndOfRelationship,
+        measure: impl FnOnce(&Map<String, Value>) -> Result<SizeChange, LimitExceeded>,
+    ) -> Result<(), CtxError> {
+        let end = self.call.subject.end(which).ok_or_else(no_such_instance)?;
+        let properties = &end.instance.runtime_properties;
+        let admitted = measure(properties).and_then(|change| self.budget.admit(which, properties, &change));
+        admitted.map_err(|exceeded| CtxError::runtime(exceeded.to_string()))
     }
 
     fn properties_mut(&mut self, which: EndOfRelationship) -> Result<&mut Map<String, Value>, CtxError> {
-        let end = self
-            .call
-            .subject
-            .end_mut(which)
-            .ok_or_else(|| CtxError::runtime("there is no such node instance"))?;
+        let end = self.call.subject.end_mut(which).ok_or_else(no_such_instance)?;
         Ok(&mut end.instance.runtime_properties)
     }
 
@@ -383,7 +405,7 @@ impl CtxModel {
                 removed.or_else(|| arguments.optional("default")).ok_or_else(missing)?
             }
             Function::PropertiesUpdate(which) => {
-                self.admit("", 0, &Value::Object(arguments.named.clone()))?;
+                self.admit(which, |properties| SizeChange::of_update(properties, &arguments.named))?;
                 self.properties_mut(which)?.extend(arguments.named.clone());
                 Value::Null
             }
@@ -416,6 +438,10 @@ impl CtxModel {
         self.declared = declared;
         Ok(Step::Respond(CtxResponse::Stop { message }))
     }
+}
+
+fn no_such_instance() -> CtxError {
+    CtxError::runtime("there is no such node instance")
 }
 
 fn result(value: Value) -> Step {

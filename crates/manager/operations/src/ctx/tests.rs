@@ -355,6 +355,11 @@ fn runtime_properties_cannot_grow_without_a_limit() {
     assert!(message(set(&"n.".repeat(100_000), "deep")).contains("100 levels"));
     assert_eq!(set("k4", "small"), result(Value::Null));
     assert_eq!(set("k5", &large), result(Value::Null));
+    assert_eq!(
+        set("k5", &large),
+        result(Value::Null),
+        "the replaced value does not count"
+    );
     let update = json!(["instance", "runtime_properties", "update", {"k6": large}]);
     assert!(message(request(&mut model, update)).contains("more than 128 MiB"));
 }

@@ -12,6 +12,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from conclave_connections import share_connections
+from conclave_properties import recover_rejected_updates
 from conclave_retries import make_retries_safe
 from conclave_worker import route_to_worker
 
@@ -111,6 +112,7 @@ class ManagerFailover:
 def install() -> None:
     """Patches the HTTP clients that Cloudify's library has imported."""
     route_to_worker()
+    recover_rejected_updates(getattr(sys.modules.get("cloudify.context"), "NodeInstanceContext", None))
     make_retries_safe(getattr(sys.modules.get("cloudify.cluster"), "ClusterHTTPClient", None))
     requests = sys.modules.get("requests")
     if requests is not None:

@@ -105,6 +105,7 @@ const MODULES: &[(&str, &str)] = &[
     ("cloudify_agent/installer/script.py", include_str!("agent_script.py")),
     ("conclave_hook.py", include_str!("conclave_hook.py")),
     ("conclave_worker.py", include_str!("conclave_worker.py")),
+    ("conclave_properties.py", include_str!("conclave_properties.py")),
     ("conclave_retries.py", include_str!("conclave_retries.py")),
     ("conclave_connections.py", include_str!("conclave_connections.py")),
     ("conclave_failover.py", include_str!("conclave_failover.py")),
@@ -256,20 +257,29 @@ impl Inner {
             processes.started(process.id(), process.ids());
         }
         let serve_link = async {
-            link.serve(channels).await;
-            std::future::pending().await
+            match link.serve(channels).await {
+                Ok(()) => std::future::pending().await,
+                Err(error) => error,
+            }
         };
         tokio::pin!(serve_link);
         tokio::select! {
             biased;
             () = shutdown.requested() => {}
             exit = process.wait() => return result_of(exit, &call, shutdown).await,
-            () = &mut serve_link => {}
+            error = &mut serve_link => {
+                process.kill().await;
+                return Err(error.into());
+            }
         }
         // The link stays open during the kill, so that the process can receive the reason and clean up.
+        let keep_serving = async {
+            let _superseded_by_cancellation = serve_link.await;
+            std::future::pending().await
+        };
         tokio::select! {
             () = process.kill() => {}
-            () = &mut serve_link => {}
+            () = keep_serving => {}
         }
         Err(Stopped::Cancelled)
     }
@@ -282,8 +292,7 @@ impl Inner {
     ) -> Result<Value, Stopped> {
         let is_central = matches!(self.options.worker, Worker::Manager(_));
         let mut link = None;
-        let needs_plan = call.context.task_name.starts_with("cloudify_types.");
-        if (is_central || needs_plan) && !matches!(call.subject, Subject::Deployment) {
+        if !matches!(call.subject, Subject::Deployment) {
             link = Some(Link::open().await.map_err(|error| local_error(&error))?);
         }
         let process = self

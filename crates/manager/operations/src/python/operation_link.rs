@@ -62,7 +62,8 @@ enum Response {
     Declined,
 }
 
-/// Responds to requests until the process disconnects. An agent serves only plans.
+/// Responds to requests until the process disconnects. An agent serves only plans and reads, which the REST API
+/// would count against the memory of the execution's user.
 pub(super) async fn serve(
     link: Link,
     call: &OperationCall,
@@ -73,7 +74,7 @@ pub(super) async fn serve(
     while let Some(line) = connection.next().await {
         let line = line.map_err(std::io::Error::other)?;
         let response = match crate::bounded_json::parse(line.as_bytes()) {
-            Ok(request) if is_central || matches!(request, Request::ComponentPlan(_)) => {
+            Ok(request) if is_central || matches!(request, Request::ComponentPlan(_) | Request::Read { .. }) => {
                 respond(request, call, services).await
             }
             _ => Response::Declined,

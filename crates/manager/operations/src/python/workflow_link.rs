@@ -13,6 +13,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_util::codec::{Framed, LinesCodec, LinesCodecError};
 
+use crate::outcome::OperationError;
+
 /// Maximum message size. It is large because operation inputs may contain files.
 const MAX_LINE_BYTES: usize = 64 << 20;
 /// Timeout for receiving the secret, which the process sends immediately after it connects.
@@ -63,6 +65,12 @@ struct Handshake {
 
 type Lines = Framed<TcpStream, LinesCodec>;
 
+fn unreadable(reason: impl std::fmt::Display) -> OperationError {
+    OperationError::non_recoverable(format!(
+        "failed to read an operation that the workflow has sent: {reason}"
+    ))
+}
+
 /// A listener that accepts the connection of one workflow or operation process.
 pub(super) struct Link {
     listener: TcpListener,
@@ -83,24 +91,35 @@ impl Link {
     }
 
     /// Relays messages in both directions until the process disconnects or the manager stops receiving operations.
-    pub(super) async fn serve(self, mut channels: WorkflowChannels) {
+    ///
+    /// # Errors
+    /// Fails if the process submits an operation that cannot be read, because it would wait for that operation forever.
+    pub(super) async fn serve(self, mut channels: WorkflowChannels) -> Result<(), OperationError> {
         let lines = self.accept().await;
         let (mut to_process, mut from_process) = lines.split();
         let read_loop = async {
             while let Some(line) = from_process.next().await {
-                match line.map(|line| crate::bounded_json::parse::<SubmittedOperation>(line.as_bytes())) {
-                    Ok(Ok(operation)) => {
-                        if channels.operations.send(operation).await.is_err() {
-                            return;
-                        }
+                let line = match line {
+                    Ok(line) => line,
+                    Err(LinesCodecError::MaxLineLengthExceeded) => {
+                        return Err(unreadable(format!("it is larger than {} MiB", MAX_LINE_BYTES >> 20)));
                     }
-                    Ok(Err(error)) => tracing::warn!(%error, "a workflow process sent an invalid operation request"),
                     Err(error) => {
                         tracing::warn!(%error, "failed to read from a workflow process");
-                        return;
+                        break;
                     }
+                };
+                let operation = match crate::bounded_json::parse(line.as_bytes()) {
+                    Ok(operation) => operation,
+                    // A process that was killed in the middle of a line fails because of its exit.
+                    Err(error) if error.is_eof() => break,
+                    Err(error) => return Err(unreadable(error)),
+                };
+                if channels.operations.send(operation).await.is_err() {
+                    break;
                 }
             }
+            Ok(())
         };
         let write_loop = async {
             while let Some(message) = channels.messages.recv().await {
@@ -109,9 +128,12 @@ impl Link {
             Ok::<(), Box<dyn std::error::Error + Send + Sync>>(())
         };
         tokio::select! {
-            () = read_loop => {}
+            result = read_loop => result,
             // The task that waits for the process handles its exit.
-            Err(error) = write_loop => tracing::debug!(%error, "failed to write to a workflow process"),
+            Err(error) = write_loop => {
+                tracing::debug!(%error, "failed to write to a workflow process");
+                Ok(())
+            }
         }
     }
 

@@ -3,7 +3,7 @@
 use conclave_model::{
     DeploymentUpdate, ErrorCode, Evaluation, Modification, Node, NodeInstance, NodeInstanceId, UpdateId,
 };
-use conclave_services::{NODE_EVALUATION_FIELDS, Result, Session};
+use conclave_services::{NODE_EVALUATION_FIELDS, Result, Session, property_limit};
 use conclave_store::JsonText;
 
 use crate::list::{Listed, Selection, list};
@@ -79,6 +79,7 @@ pub(super) fn routes() -> Vec<Route> {
         PATCH "/node-instances/{id}", NodeInstanceUpdate =>
             // The store retries this single write during a failover, which it cannot do inside a transaction.
             Session::node_instance_update(id: Path, options: Query, request: Body).without_transaction()
+                .body_limit(property_limit::MAX_REQUEST_BYTES)
                 .audited_for_users("force version state runtime_properties:keys system_properties:keys");
     }
 }
@@ -100,7 +101,8 @@ async fn node_instance(
     fields: GetOptions,
 ) -> Result<Rendered<NodeInstance>> {
     let include = Include::of::<NodeInstance>(fields._include.as_deref())?;
-    let json = if include.omits(&["runtime_properties"]) {
+    // Parsing large runtime properties takes four times the memory of forwarding them.
+    let json = if !options._evaluate_functions || include.omits(&["runtime_properties"]) {
         object::stored_fields::<NodeInstance>(session, id, &include).await?
     } else {
         JsonText::of(&session.node_instance_get(id, options).await?)?

@@ -16,7 +16,7 @@ use crate::route_table::Route;
 use crate::state::RestState;
 
 /// Maximum size of a posted graph. It allows for a thousand node instances with 20 tasks each, where every task is
-/// stored with all of its arguments.
+/// stored with all of its arguments. It also applies to one task and to its result, which a workflow posts again.
 const GRAPH_BYTES_MAX: usize = 256 << 20;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -38,10 +38,11 @@ pub(super) fn routes() -> Vec<Route> {
             operation(id: Path, options: Query, state: Raw, parts: Raw).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Adds a task to a graph. Only the process of the execution's workflow may do this.
         PUT "/operations/{id}", Operations => Session::operation_create(id: Path, request: LenientBody).created()
+            .body_limit(GRAPH_BYTES_MAX)
             .audited_for_users("graph_id name type state dependencies parameters:keys");
         /// Stores the state of a task, as reported by its workflow process or its agent.
         PATCH "/operations/{id}", Operations =>
-            operation_update(id: Path, request: LenientBody, state: Raw, parts: Raw)
+            operation_update(id: Path, request: LenientBody, state: Raw, parts: Raw).body_limit(GRAPH_BYTES_MAX)
                 .audited_for_users("state result:hidden exception:hidden exception_causes:hidden");
         /// Stores the status of an execution, as reported by its workflow process.
         PATCH "/executions/{id}", Operations =>

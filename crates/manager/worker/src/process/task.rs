@@ -111,8 +111,8 @@ impl TaskChannel for Arc<Task> {
         }
     }
 
-    fn may_have_retried(&self) -> bool {
-        self.has_retried.load(Ordering::Relaxed)
+    fn take_retry_flag(&self) -> bool {
+        self.has_retried.swap(false, Ordering::Relaxed)
     }
 
     async fn queue_line(&self, line: TaskLogLine) {

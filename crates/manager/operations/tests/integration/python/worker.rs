@@ -5,10 +5,22 @@ use parking_lot::Mutex;
 
 use super::*;
 
+const MERGE_CASES: &str = include_str!("../../../src/property_merge_cases.json");
+
 const OPERATION: &str = "
-import os, signal, socket
+import json, os, signal, socket
 from cloudify import ctx
+from conclave_properties import SameKeyChanged, is_same, merge
 from conclave_worker import WorkerConnection
+
+def check_merge(cases):
+    for name, base, first, second, expected in json.loads(cases):
+        for ours, theirs in (first, second), (second, first):
+            try:
+                merged = merge(base, ours, theirs)
+            except SameKeyChanged:
+                merged = None
+            assert is_same(merged, expected), name
 
 def time_out(*_):
     raise TimeoutError()
@@ -17,7 +29,8 @@ class InterruptedResponses:
     def readline(self):
         os.kill(os.getpid(), signal.SIGALRM)
 
-def run(**_):
+def run(merge_cases, **_):
+    check_merge(merge_cases)
     ctx.logger.warning('port %d', ctx.node.properties['port'])
     assert ctx.node.properties['serial'] == 2 ** 64
     ctx.logger.info('file ' + chr(0xDC80))
@@ -107,7 +120,10 @@ async fn the_worker_serves_the_logs_and_the_instance_of_a_python_operation() {
         });
         let call = OperationCall {
             context: OperationContext::parse(&context).unwrap(),
-            inputs: Map::from_iter([("script_path".to_owned(), json!("own.py"))]),
+            inputs: Map::from_iter([
+                ("script_path".to_owned(), json!("own.py")),
+                ("merge_cases".to_owned(), json!(MERGE_CASES)),
+            ]),
             subject: Subject::NodeInstance(Box::new(subject.clone())),
             plugin: PluginSpec::default(),
             token: "token".into(),
