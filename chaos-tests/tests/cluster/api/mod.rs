@@ -43,6 +43,7 @@ mod references;
 mod reinstalls;
 mod request_memory;
 pub(crate) mod resources;
+mod rule_limits;
 pub(crate) mod runtime_properties;
 mod scale_in;
 mod script_sources;

@@ -16,6 +16,9 @@ use crate::list_filter::StoredFilter;
 use crate::openapi::OperationDescription;
 use crate::reply::{Include, Model, Rendered};
 
+/// Each stored filter adds its rules to the query, so repeating them would bypass the limit on rules.
+const MAX_STORED_FILTERS: usize = 10;
+
 /// Default page size for events, which is ten times the usual default.
 const EVENTS_PAGE_SIZE: i64 = 10_000;
 
@@ -100,6 +103,10 @@ impl<T: View> Selection<T> {
         let mut unknown_option = None;
         for (key, value) in filters {
             if let Some(filter) = StoredFilter::parse(resource, &key, &value) {
+                if stored.len() == MAX_STORED_FILTERS {
+                    let message = format!("too many filters and groups in one list (limit: {MAX_STORED_FILTERS})");
+                    return Err(Error::bad_request(message));
+                }
                 stored.push(filter);
             } else if resource == Resource::DEPLOYMENTS && key == "_environments_only" {
                 let is_set: bool = conclave_model::parse(&key, value.into(), Strictness::Strict)?;

@@ -9,6 +9,9 @@ use serde_json::{Map, Value, json};
 use crate::labels::{Labels, parse_key, parse_value};
 use crate::{Error, Result};
 
+/// The most label rules, and the most attribute rules, in one request. The update of a stored filter replaces each type
+/// separately, so a limit on their sum would not hold for the result.
+const MAX_RULES_PER_TYPE: usize = 100;
 /// The operators of attribute rules: name, operator, and whether it requires values.
 const OPERATORS: [(&str, Operator, bool); 7] = [
     ("any_of", Operator::AnyOf, true),
@@ -160,7 +163,10 @@ impl SearchTarget {
     /// Adds the rules of a stored filter to `query`. The filter must be visible in the query's scope.
     pub async fn apply_filter(&self, store: &Store, id: &str, query: &mut ListQuery) -> Result<()> {
         let stored: Filter = store.resource_get(self.filters()?, &query.scope, id).await?;
-        query.rules.extend(self.parse_rules(&stored.value)?);
+        // An earlier release may have stored more rules than a request can have.
+        for rule in &stored.value {
+            query.rules.push(self.parse_rule(rule)?);
+        }
         Ok(())
     }
 
@@ -200,8 +206,11 @@ impl SearchTarget {
         Ok(())
     }
 
+    /// Parses the rules of a request.
     pub(crate) fn parse_rules(&self, rules: &[Value]) -> Result<Vec<FilterRule>> {
-        rules.iter().map(|rule| self.parse_rule(rule)).collect()
+        let parsed: Vec<FilterRule> = rules.iter().map(|rule| self.parse_rule(rule)).collect::<Result<_>>()?;
+        check_rule_count(&parsed)?;
+        Ok(parsed)
     }
 
     fn parse_rule(&self, rule: &Value) -> Result<FilterRule> {
@@ -290,8 +299,22 @@ impl SearchTarget {
                 _ => return Err(invalid("this resource type does not support that constraint")),
             }
         }
+        check_rule_count(&criteria.rules)?;
         Ok(criteria)
     }
+}
+
+fn check_rule_count(rules: &[FilterRule]) -> Result<()> {
+    let is_label_rule = |rule: &&FilterRule| matches!(rule, FilterRule::Label { .. });
+    let labels = rules.iter().filter(is_label_rule).count();
+    for (kind, count) in [("label", labels), ("attribute", rules.len() - labels)] {
+        if count > MAX_RULES_PER_TYPE {
+            return Err(Error::bad_request(format!(
+                "too many {kind} rules: {count} (limit: {MAX_RULES_PER_TYPE})"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the rule that matches deployments that are environments.

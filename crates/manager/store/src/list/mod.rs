@@ -318,9 +318,7 @@ pub(crate) fn conditions(resource: Resource, query: &ListQuery) -> Result<Condit
     if !parts.is_empty() {
         conditions.clauses.push(format!("({})", parts.join(" OR ")));
     }
-    for rule in &query.rules {
-        conditions.rule(resource, rule)?;
-    }
+    conditions.rules(resource, &query.rules)?;
     Ok(conditions)
 }
 

@@ -76,29 +76,37 @@ impl FilterRule {
 }
 
 impl Conditions {
-    pub(super) fn rule(&mut self, resource: Resource, rule: &FilterRule) -> Result<(), StoreError> {
-        match rule {
-            FilterRule::Field {
-                field,
-                operator,
-                values,
-            } if resource == Resource::NODES && field == OPERATION_NAME => self.operation_rule(*operator, values),
-            FilterRule::Field {
-                field,
-                operator,
-                values,
-            } => {
-                let column = format!("coalesce({}::text, '')", resource.attribute(field)?);
-                self.field_rule(&column, *operator, values);
+    /// Adds rules that must all match. The label rules share one subquery, because the time to plan a join for each
+    /// would grow much faster than their number.
+    pub(super) fn rules(&mut self, resource: Resource, rules: &[FilterRule]) -> Result<(), StoreError> {
+        let mut label_conditions = Vec::new();
+        for rule in rules {
+            match rule {
+                FilterRule::Field {
+                    field,
+                    operator,
+                    values,
+                } if resource == Resource::NODES && field == OPERATION_NAME => self.operation_rule(*operator, values),
+                FilterRule::Field {
+                    field,
+                    operator,
+                    values,
+                } => {
+                    let column = format!("coalesce({}::text, '')", resource.attribute(field)?);
+                    self.field_rule(&column, *operator, values);
+                }
+                FilterRule::Label { key, operator, values } => {
+                    label_conditions.push(self.label_condition(key, *operator, values));
+                }
             }
-            FilterRule::Label { key, operator, values } => {
-                let condition = self.label_condition(key, *operator, values);
-                let view = resource.view();
-                let table = resource.table();
-                self.clauses.push(format!(
-                    "{view}.place IN (SELECT t.ctid FROM {table} t WHERE {condition})"
-                ));
-            }
+        }
+        if !label_conditions.is_empty() {
+            let view = resource.view();
+            let table = resource.table();
+            let condition = label_conditions.join(" AND ");
+            self.clauses.push(format!(
+                "{view}.place IN (SELECT t.ctid FROM {table} t WHERE {condition})"
+            ));
         }
         Ok(())
     }
@@ -113,9 +121,10 @@ impl Conditions {
         };
         self.field_rule("o.name", operator, values);
         let condition = self.clauses.pop().unwrap_or_default();
+        // `OFFSET 0` keeps the planner from turning each rule into a join.
         self.clauses.push(format!(
             "{negation}EXISTS (SELECT FROM nodes t, jsonb_object_keys(unfold_operations(t.operations)) o (name)
-                WHERE t.ctid = api_nodes.place AND {condition})"
+                WHERE t.ctid = api_nodes.place AND {condition} OFFSET 0)"
         ));
     }
 

@@ -76,6 +76,18 @@ async fn rules_filter_by_labels_and_fields() {
         assert_eq!(ids, expected, "{:?}", query.rules);
         assert_eq!(page.filtered, Some(3 - expected.len() as i64));
     }
+    // With a join for each rule, PostgreSQL would plan this query for minutes.
+    let mut rules = vec![by_label(LabelOperator::IsNotNull, &[]); 1000];
+    rules.push(by_label(LabelOperator::IsNot, &["tulips"]));
+    let query = ListQuery {
+        rules,
+        ..ListQuery::all(TenantScope::from(&admin()))
+    };
+    let page = store.list::<serde_json::Value>(Resource::BLUEPRINTS, &query).await;
+    assert_eq!(
+        Vec::from_iter(page.unwrap().items.iter().map(|item| &item["id"])),
+        ["axb"]
+    );
 }
 
 #[tokio::test]
