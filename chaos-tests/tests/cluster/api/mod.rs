@@ -39,6 +39,7 @@ mod plugins_across_tenants;
 mod previews;
 mod privilege_escalation;
 mod progress;
+mod property_context;
 mod references;
 mod reinstalls;
 mod request_memory;

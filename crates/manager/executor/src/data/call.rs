@@ -1,7 +1,7 @@
 //! Builds an operation's call from its task: the inputs, nodes and instances.
 
-use conclave_blueprint::functions::{EvaluationContext, contains_calls, evaluate, evaluate_node};
-use conclave_blueprint::{BlueprintError, Map as PlanMap, Value as PlanValue};
+use conclave_blueprint::functions::{EvaluationContext, contains_calls, evaluate, evaluate_payload};
+use conclave_blueprint::{BlueprintError, Value as PlanValue};
 use conclave_operations::{
     InstanceView, NodeView, NodeWithInstance, OperationCall, OperationContext, PluginSpec, Subject,
 };
@@ -227,6 +227,7 @@ fn self_context(row: &InstanceRow) -> EvaluationContext {
     }
 }
 
+/// Evaluates the properties of a node in the context that the inputs of this instance's operations get.
 fn properties(
     cache: &EvaluationCache<'_>,
     node: &Node,
@@ -238,15 +239,13 @@ fn properties(
     let properties = PlanValue::from(node.stored.properties.clone());
     let context = self_context(row);
     cache.collect_missing(&properties, &|call| drop(evaluate(call, &context, cache)));
-    let mut node_map = PlanMap::new();
-    node_map.insert("id", &node.stored.id);
-    node_map.insert("name", &node.stored.id);
-    node_map.insert("properties", properties);
-    let evaluated = evaluate_node(&node_map, Some(&row.id), cache)?;
-    Ok(evaluated
-        .get("properties")
-        .map(|properties| object(properties.to_json()))
-        .unwrap_or_default())
+    let evaluated = evaluate_payload(&node.stored.properties, &context, cache).map_err(|mut error| {
+        if let Some(property) = error.path.strip_prefix("payload") {
+            error.path = format!("nodes.{}.properties{property}", node.row.id);
+        }
+        error
+    })?;
+    Ok(object(PlanValue::from(evaluated).to_json()))
 }
 
 /// Returns the address of the instance's host, if it has one. The `ip` runtime property that was stored when the host
