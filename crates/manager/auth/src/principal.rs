@@ -153,7 +153,8 @@ impl Principal {
         let permitted = self.authorize(permission, Some(tenant));
         permitted.map_err(|error| StoreError::Forbidden(error.to_string()))?;
         #[expect(clippy::disallowed_methods, reason = "the permission has just been checked")]
-        Ok(WritableTenant::unchecked(self.reader(tenant), self.user.id))
+        let proof = WritableTenant::unchecked(self.reader(tenant), self.user.id);
+        Ok(proof.requested_by(self.execution.as_ref().map(|(id, _)| *id)))
     }
 
     /// Returns the proof that the caller may delete the objects that it can see. Without a tenant, the proof covers all

@@ -32,6 +32,16 @@ pub fn object_with_id<Id: ObjectId>(tenant_name: &str, id: Id) -> WritableResour
     WritableResource::unchecked(tenant(tenant_name), id)
 }
 
+/// Returns the proof of a request that an operation of this execution has sent.
+#[must_use]
+pub fn object_for_execution<Id: ObjectId + for<'a> From<&'a str>>(
+    tenant_name: &str,
+    id: &str,
+    execution: conclave_types::ExecutionId,
+) -> WritableResource<Id> {
+    WritableResource::unchecked(tenant(tenant_name).requested_by(Some(execution)), id.into())
+}
+
 /// Declares a value free of secrets.
 pub fn masked<T>(value: T) -> Masked<T> {
     Masked::unchecked(value)

@@ -2,15 +2,13 @@
 //! when it starts.
 
 use conclave_model::{DeploymentGroupId, ExecutionGroupId, TenantName};
-use conclave_runtime::clock;
-use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
+use conclave_types::{ExecutionId, ExecutionStatus};
 use uuid::Uuid;
 
 use crate::connection::Transaction;
-use crate::executions::events::insert_events;
 use crate::executions::execution_states::ENDED;
 use crate::executions::queue::promote;
-use crate::executions::{insert_execution, notify};
+use crate::executions::{insert_execution, insert_refusal_event, notify};
 use crate::{NewExecution, ObjectAuthority, Store, StoreError, WritableResource, WritableTenant};
 
 /// An execution group to create.
@@ -294,14 +292,7 @@ async fn insert_group_execution(transaction: &Transaction<'_>, member: &GroupExe
     if failed == 0 {
         return Err(StoreError::not_found("Deployment", new.deployment.id()));
     }
-    let kind = EventKind::Event {
-        event_type: "workflow_failed".into(),
-    };
-    let event = EventRecord {
-        message: format!("'{}' workflow execution failed: {reason}", new.workflow),
-        ..EventRecord::new(Uuid::now_v7(), new.id, kind, clock::now())
-    };
-    insert_events(transaction, &[event]).await.map(drop)
+    insert_refusal_event(transaction, new.id, &new.workflow, &reason).await
 }
 
 /// Takes a shared lock on the group of an execution that is about to end. A concurrent change of the success or failure

@@ -4,6 +4,7 @@
 #[macro_use]
 pub(crate) mod execution_states;
 
+pub(crate) mod admission;
 pub(crate) mod events;
 pub(crate) mod execution_groups;
 pub(crate) mod execution_ownership;
@@ -17,6 +18,7 @@ pub(crate) mod remote_tasks;
 pub(crate) mod schedules;
 pub(crate) mod steps;
 pub(crate) mod stopping;
+mod superseded;
 pub(crate) mod worker_leases;
 
 use conclave_model::{DeploymentId, TenantName};
@@ -26,11 +28,9 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::connection::Transaction;
-use crate::deployments::dependencies::reject_if_depended_on;
 use crate::deployments::lock_deployment;
-use crate::deployments::updates::{HAS_OTHER_START, UPDATE_OF_EXECUTION, reject_outdated_update};
+use crate::executions::admission::{Candidate, Verdict, admit};
 use crate::executions::events::insert_events;
-use crate::executions::execution_states::ENDED;
 use crate::executions::remote_tasks::IS_UNSETTLED;
 use crate::{Authority, ObjectAuthority, Store, StoreError, WritableResource};
 
@@ -148,9 +148,12 @@ impl Store {
         Ok(changed > 0)
     }
 
-    /// Resumes a failed or cancelled execution with a new token. An execution that belongs to a group is queued. Failed
-    /// and rescheduled operations that were not retried are reset to pending. With `reset_started`, operations that
-    /// were in progress are reset too.
+    /// Resumes a failed or cancelled execution with a new token. It is queued if it has to wait. Failed and rescheduled
+    /// operations that were not retried are reset to pending. With `reset_started`, operations that were in progress are
+    /// reset too. Returns `false` if the execution has another status.
+    ///
+    /// # Errors
+    /// [`StoreError::Conflict`] or [`StoreError::InUse`] if the execution may not begin.
     pub async fn execution_resume(
         &self,
         by: &dyn ObjectAuthority<ExecutionId>,
@@ -164,14 +167,6 @@ impl Store {
         self.resume(by, id, token_hash, reset_started).await
     }
 
-    /// Returns whether a later execution keeps a failed or cancelled one from being resumed.
-    pub async fn execution_is_superseded(&self, id: ExecutionId) -> Result<bool, StoreError> {
-        let sql = format!(
-            "SELECT WHERE EXISTS (SELECT {SUPERSEDING}) OR EXISTS (SELECT {UPDATE_OF_EXECUTION} AND {HAS_OTHER_START})"
-        );
-        Ok(self.client().await?.read_opt(&sql, &[&id.0]).await?.is_some())
-    }
-
     pub(crate) async fn resume(
         &self,
         by: &dyn Authority,
@@ -181,17 +176,20 @@ impl Store {
     ) -> Result<bool, StoreError> {
         let mut client = self.writer(by).await?;
         let transaction = client.transaction().await?;
-        let sql =
-            "UPDATE executions SET status = CASE WHEN execution_group_id IS NULL THEN 'pending' ELSE 'queued' END,
-                ended_at = NULL, error = NULL, resume = true, token_hash = $2,
-                owner = NULL, owner_epoch = owner_epoch + 1
-            WHERE id = $1 AND status IN ('failed', 'cancelled')
-                AND NOT (deployment_row_id IS NULL AND workflow_id IN ('create_log_bundle', 'upload_blueprint'))";
-        let changed = transaction.write(sql, &[&id.0, &token_hash]).await?;
-        if changed == 0 {
+        let lock = "SELECT FROM deployments WHERE row_id = (SELECT deployment_row_id FROM executions WHERE id = $1)
+            FOR NO KEY UPDATE";
+        transaction.read(lock, &[&id.0]).await?;
+        let resumable = "SELECT FROM executions WHERE id = $1 AND status IN ('failed', 'cancelled')
+            AND NOT (deployment_row_id IS NULL AND workflow_id IN ('create_log_bundle', 'upload_blueprint'))
+            FOR NO KEY UPDATE";
+        if transaction.read_opt(resumable, &[&id.0]).await?.is_none() {
             return Ok(false);
         }
-        reject_if_superseded(&transaction, id).await?;
+        let status = admit_resume(&transaction, id).await?;
+        let sql = "UPDATE executions SET status = $3, ended_at = NULL, error = NULL, resume = true, token_hash = $2,
+                owner = NULL, owner_epoch = owner_epoch + 1
+            WHERE id = $1";
+        transaction.write(sql, &[&id.0, &token_hash, &status.as_str()]).await?;
         let states: &[&str] = if reset_started {
             &["failed", "rescheduled", "started", "sent", "sending"]
         } else {
@@ -233,7 +231,6 @@ impl Store {
         );
         transaction.write(&clear_tasks, &[&id.0]).await?;
         restart_if_rolled_back(&transaction, id).await?;
-        reject_outdated_update(&transaction, id).await?;
         notify(&transaction, id).await?;
         transaction.commit().await?;
         Ok(true)
@@ -244,37 +241,16 @@ impl Store {
 pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExecution) -> Result<(), StoreError> {
     // The lock on the deployment's row ensures that no other execution becomes active before the commit.
     let deployment_row = lock_deployment(transaction, new.deployment.tenant(), new.deployment.id()).await?;
-    if !new.ignore_dependents {
-        let with_children = new.workflow == "uninstall" && new.parameters["recursive"] == Value::Bool(true);
-        let deployment = (deployment_row, new.deployment.id());
-        let user = &new.deployment.reader().user;
-        reject_if_depended_on(transaction, deployment, user, Some(&new.workflow), with_children).await?;
-    }
-    if !new.force && new.workflow != "uninstall" {
-        reject_if_partially_updated(transaction, deployment_row, new.deployment.id()).await?;
-    }
-    let active = format!(
-        "SELECT id::text, workflow_id FROM executions WHERE deployment_row_id = $1
-            AND status NOT IN {ENDED} AND status <> 'scheduled' LIMIT 1"
-    );
-    let running = transaction.read_opt(&active, &[&deployment_row]).await?;
-    let status = match (&new.scheduled_for, &running) {
-        (Some(_), _) => ExecutionStatus::Scheduled,
-        _ if new.group.is_some() => ExecutionStatus::Queued,
-        (None, Some(_)) if new.queue && !new.force => ExecutionStatus::Queued,
-        _ => ExecutionStatus::Pending,
+    let candidate = Candidate::of_request(transaction, new, deployment_row).await?;
+    let may_wait = new.queue || new.group.is_some();
+    let (status, waits_until) = match admit(transaction, &candidate).await? {
+        Verdict::Refuse(refusal) => return Err(refusal),
+        _ if new.scheduled_for.is_some() => (ExecutionStatus::Scheduled, None),
+        Verdict::Wait { until, .. } if may_wait => (ExecutionStatus::Queued, Some(until)),
+        Verdict::Wait { refusal, .. } => return Err(refusal),
+        Verdict::Begin if new.group.is_some() => (ExecutionStatus::Queued, None),
+        Verdict::Begin => (ExecutionStatus::Pending, None),
     };
-    if let Some(row) = running
-        .as_ref()
-        .filter(|_| status == ExecutionStatus::Pending && !new.force)
-    {
-        let id: String = row.get(0);
-        let workflow: String = row.get(1);
-        return Err(StoreError::Conflict(format!(
-            "The following executions are currently running for this deployment: {id} ({workflow}). \
-             To execute this workflow anyway, pass \"force=true\" as a query parameter to this request"
-        )));
-    }
     // `now()` would give all executions of a request the same time, and their order would be lost.
     let insert =
         "INSERT INTO executions (id, tenant_name, deployment_row_id, workflow_id, parameters, status, created_by,
@@ -304,47 +280,63 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
             ],
         )
         .await?;
-    if let (ExecutionStatus::Queued, Some(row)) = (status, running) {
-        let other: String = row.get(0);
-        let workflow: String = row.get(1);
-        insert_queued_event(transaction, new, &format!("after execution {other} ({workflow})")).await?;
-    }
-    Ok(())
-}
-
-/// SQL for the later executions that have undone the work of the execution `$1`. A heal or an update may have replaced
-/// the resources that an earlier heal or reinstall was about to delete.
-const SUPERSEDING: &str = "FROM executions e
-    JOIN executions later ON later.deployment_row_id = e.deployment_row_id AND later.created_at > e.created_at
-    WHERE e.id = $1 AND NOT later.is_dry_run AND later.finished_operations > 0 AND (
-        e.workflow_id IN ('install', 'scale', 'heal', 'reinstall')
-            AND later.workflow_id IN ('uninstall', 'reinstall')
-        OR e.workflow_id IN ('heal', 'reinstall') AND later.workflow_id IN ('heal', 'update')
-        OR e.workflow_id = 'uninstall' AND later.workflow_id IN ('install', 'reinstall'))";
-
-/// Rejects resuming an execution if a later one has undone its work. It would skip the operations that it had
-/// completed.
-async fn reject_if_superseded(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
-    let sql = format!(
-        "SELECT format('Cannot resume execution %s: the later execution %s (%s) has undone its work. \
-            Start %s again instead',
-            e.id, later.id, later.workflow_id, e.workflow_id)
-        {SUPERSEDING} ORDER BY later.created_at LIMIT 1"
-    );
-    match transaction.read_opt(&sql, &[&id.0]).await? {
-        Some(row) => Err(StoreError::Conflict(row.get(0))),
+    candidate.remember(transaction).await?;
+    match waits_until {
+        Some(until) => insert_queued_event(transaction, &candidate, &until).await,
         None => Ok(()),
     }
 }
 
+/// Returns the status with which a stopped execution continues.
+async fn admit_resume(transaction: &Transaction<'_>, id: ExecutionId) -> Result<ExecutionStatus, StoreError> {
+    let Some(candidate) = Candidate::load(transaction, &[id.0]).await?.pop() else {
+        // An execution without a deployment has no obstacles.
+        return Ok(ExecutionStatus::Pending);
+    };
+    // A group's member is admitted when its turn comes, so that a refusal does not affect the other members.
+    if candidate.group.is_some() {
+        return Ok(ExecutionStatus::Queued);
+    }
+    let candidate = candidate.resumed();
+    match admit(transaction, &candidate).await? {
+        Verdict::Begin => Ok(ExecutionStatus::Pending),
+        Verdict::Wait { until, .. } => {
+            insert_queued_event(transaction, &candidate, &until).await?;
+            Ok(ExecutionStatus::Queued)
+        }
+        Verdict::Refuse(refusal) => Err(refusal),
+    }
+}
+
 /// Adds an event that explains to clients why the execution has not started.
-async fn insert_queued_event(transaction: &Transaction<'_>, new: &NewExecution, until: &str) -> Result<(), StoreError> {
+async fn insert_queued_event(transaction: &Transaction<'_>, queued: &Candidate, until: &str) -> Result<(), StoreError> {
+    let message = format!("'{}' workflow execution queued: it begins {until}", queued.workflow);
+    insert_workflow_event(transaction, queued.id, "workflow_queued", message).await
+}
+
+/// Adds the last event of an execution that has failed without beginning.
+pub(crate) async fn insert_refusal_event(
+    transaction: &Transaction<'_>,
+    id: ExecutionId,
+    workflow: &str,
+    reason: &str,
+) -> Result<(), StoreError> {
+    let message = format!("'{workflow}' workflow execution failed: {reason}");
+    insert_workflow_event(transaction, id, "workflow_failed", message).await
+}
+
+async fn insert_workflow_event(
+    transaction: &Transaction<'_>,
+    id: ExecutionId,
+    event_type: &str,
+    message: String,
+) -> Result<(), StoreError> {
     let kind = EventKind::Event {
-        event_type: "workflow_queued".into(),
+        event_type: event_type.into(),
     };
     let event = EventRecord {
-        message: format!("'{}' workflow execution queued: it begins {until}", new.workflow),
-        ..EventRecord::new(Uuid::now_v7(), new.id, kind, clock::now())
+        message,
+        ..EventRecord::new(Uuid::now_v7(), id, kind, clock::now())
     };
     insert_events(transaction, &[event]).await.map(drop)
 }
@@ -368,24 +360,6 @@ async fn restart_if_rolled_back(transaction: &Transaction<'_>, id: ExecutionId) 
         }
     }
     Ok(())
-}
-
-/// Rejects an execution if a force-cancelled update has left the deployment partially updated.
-async fn reject_if_partially_updated(
-    transaction: &Transaction<'_>,
-    row: i64,
-    deployment: &DeploymentId,
-) -> Result<(), StoreError> {
-    let sql = "SELECT u.id, e.id::text FROM deployment_updates u JOIN executions e ON e.id = u.execution_id
-        WHERE u.deployment_row_id = $1 AND u.before IS NOT NULL AND e.status IN ('failed', 'cancelled')";
-    let found = transaction.read_opt(sql, &[&row]).await?;
-    let Some(row) = found else { return Ok(()) };
-    let update: String = row.get(0);
-    let execution: String = row.get(1);
-    Err(StoreError::Conflict(format!(
-        "update {update} of deployment {deployment} was interrupted: continue it with `cfy executions resume \
-         {execution}`, and then use `cfy executions cancel {execution}` if you want to roll it back"
-    )))
 }
 
 /// Wakes the managers when the transaction is committed.

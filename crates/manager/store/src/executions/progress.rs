@@ -14,6 +14,7 @@ impl Store {
     /// execution has ended. `until` is the earliest time at which it can continue.
     pub async fn execution_waits_for(&self, id: ExecutionId) -> Result<Vec<Wait>, StoreError> {
         let client = self.client().await?;
+        let waits_for_dependents = crate::deployments::dependents::waits_for_dependents();
         let sql = format!(
             "WITH e AS (SELECT * FROM executions WHERE id = $1),
             found AS (
@@ -26,6 +27,9 @@ impl Store {
                 FROM e JOIN executions a ON a.deployment_row_id = e.deployment_row_id
                     AND a.status NOT IN {INACTIVE}
                 WHERE e.status = 'queued' AND NOT e.is_forced
+                UNION ALL
+                SELECT 1, 'the executions of the deployments that depend on this one', NULL, e.created_at, NULL
+                FROM e WHERE status = 'queued' AND {waits_for_dependents}
                 UNION ALL
                 SELECT 2, CASE g.concurrency WHEN 0 THEN 'its group, which is paused'
                     ELSE 'a free slot in its group (concurrency ' || g.concurrency || ')' END, g.id, g.created_at, NULL

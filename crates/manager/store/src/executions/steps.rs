@@ -279,7 +279,8 @@ impl Store {
             store_check_result(&transaction, claim, check_result).await?;
         }
         if let Some(end) = step.end {
-            end_execution(&transaction, claim.id, end.status, end.error.as_ref(), has_group).await?;
+            let error = end.error.as_ref().map(|error| error.as_str());
+            end_execution(&transaction, claim.id, end.status, error, has_group).await?;
         }
         transaction.commit().await?;
         Ok(leases)

@@ -8,7 +8,7 @@ use crate::connection::decode;
 use crate::{HealthRecord, JsonText, Store, StoreError, TenantScope, Visibility};
 
 /// Built-in workflows that leave the states of instances unchanged.
-const CHECKS: &str =
+pub(crate) const CHECKS: &str =
     "'check_status', 'check_drift', 'execute_operation', 'validate_agents', 'create_deployment_environment'";
 /// The trigger `service_states` maintains this property.
 const SERVICE_STATE: &str = "system_properties ->> 'service_state'";

@@ -129,13 +129,27 @@ impl ObjectId for FilterKey {
 pub struct WritableTenant {
     reader: TenantUser,
     user_id: i32,
+    requesting_execution: Option<ExecutionId>,
 }
 
 impl WritableTenant {
     /// Returns the proof without checking anything.
     #[must_use]
     pub fn unchecked(reader: TenantUser, user_id: i32) -> Self {
-        Self { reader, user_id }
+        Self {
+            reader,
+            user_id,
+            requesting_execution: None,
+        }
+    }
+
+    /// Names the execution whose token has authenticated the request.
+    #[must_use]
+    pub fn requested_by(self, requesting_execution: Option<ExecutionId>) -> Self {
+        Self {
+            requesting_execution,
+            ..self
+        }
     }
 
     #[must_use]
@@ -193,6 +207,10 @@ impl<Id: ObjectId> WritableResource<Id> {
     #[must_use]
     pub fn id(&self) -> &Id {
         &self.id
+    }
+
+    pub(crate) fn requesting_execution(&self) -> Option<ExecutionId> {
+        self.tenant.requesting_execution
     }
 
     pub(crate) fn key(&self) -> &str {

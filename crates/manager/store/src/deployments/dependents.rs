@@ -1,0 +1,259 @@
+//! Finds the deployments that depend on a deployment, and so keep it from being interrupted or deleted
+//! (docs/applications/composition.md#values-of-other-deployments).
+
+use conclave_model::{DeploymentId, Username};
+use tokio_postgres::types::ToSql;
+use uuid::Uuid;
+
+use crate::connection::Transaction;
+use crate::executions::execution_states::{ENDED, INACTIVE};
+use crate::users::access::{id_if_visible, row_visible_condition};
+use crate::users::authority::Bookkeeping;
+use crate::{ClaimedExecution, Store, StoreError};
+
+/// Maximum number of children, and of other dependents, that an error message lists.
+const MAX_LISTED: i64 = 3;
+
+/// An action that takes a deployment away from its dependents.
+pub(crate) struct Interruption<'a> {
+    pub(crate) deployment_row: i64,
+    pub(crate) deployment: &'a DeploymentId,
+    pub(crate) user: &'a Username,
+    /// The workflow, or `None` for the deployment's deletion.
+    pub(crate) workflow: Option<&'a str>,
+    /// Whether the action removes the deployment's children too.
+    pub(crate) with_children: bool,
+    /// The execution that has requested the action, followed by those that have requested that one.
+    pub(crate) requesters: &'a [Uuid],
+    /// The execution group, whose request has also named its other members.
+    pub(crate) group: Option<Uuid>,
+}
+
+/// The dependents that block an [`Interruption`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Dependents {
+    pub(crate) message: String,
+    /// Whether each of them has an unfinished execution that may end its dependency.
+    pub(crate) may_all_leave: bool,
+}
+
+/// SQL expressions for the fields of an [`Interruption`].
+struct InterruptionSql {
+    deployment_row: &'static str,
+    user: &'static str,
+    workflow: &'static str,
+    requesters: &'static str,
+    group: &'static str,
+}
+
+/// SQL condition: the source of dependency `i` has the target `t` as a component.
+const IS_PARENT: &str = "EXISTS (SELECT FROM inter_deployment_dependencies p
+    WHERE p.source_row_id = i.source_row_id AND p.target_id = t.id AND p.dependency_creator LIKE 'component.%')";
+
+/// Returns the `FROM` and `WHERE` clauses for the blocking dependencies `i` of sources `s` on the deployment `t`.
+fn blocking_dependencies(action: &InterruptionSql) -> String {
+    let InterruptionSql {
+        deployment_row,
+        user,
+        workflow,
+        requesters,
+        group,
+    } = action;
+    // A blueprint can name any deployment, so a dependency counts only if its creator can see the target.
+    let creator = "(SELECT u.username FROM users u WHERE u.id = i.created_by)";
+    let creator_sees_target = row_visible_condition("t", "i.tenant_name", creator);
+    // With the credentials in `client`, an operation's request names no execution. A component then acts as the user
+    // who has created the child.
+    let may_be_parents_request = format!(
+        "{IS_PARENT} AND EXISTS (SELECT FROM users u WHERE u.username = {user} AND u.id IN (x.created_by, t.created_by))"
+    );
+    let may_be_consumers_request = format!(
+        "x.status NOT IN {INACTIVE} AND {IS_INTERRUPTING} AND EXISTS (SELECT FROM nodes n
+            WHERE n.deployment_row_id = s.row_id AND n.properties -> 'client' ->> 'username' = {user})"
+    );
+    let is_requester = format!(
+        "EXISTS (SELECT FROM executions x WHERE x.deployment_row_id = s.row_id AND x.status NOT IN {ENDED}
+            AND x.status <> 'scheduled'
+            AND (x.id = ANY({requesters}) OR {may_be_parents_request} OR {may_be_consumers_request}))"
+    );
+    let has_succeeded_in_group = format!(
+        "EXISTS (SELECT FROM executions x
+            WHERE x.deployment_row_id = s.row_id AND x.execution_group_id = {group} AND x.status = 'terminated')"
+    );
+    let is_parent_on_other_manager = "s.row_id IS NULL AND i.dependency_creator LIKE 'component.%'";
+    let is_uninstalled_reader = "i.dependency_creator LIKE '%.get_capability' AND s.row_id IS NOT NULL
+        AND NOT EXISTS (SELECT FROM node_instances n
+            WHERE n.deployment_row_id = s.row_id AND n.state NOT IN ('uninitialized', 'deleted'))";
+    format!(
+        "FROM deployments t JOIN inter_deployment_dependencies i ON i.target_id = t.id
+            AND (i.tenant_name = t.tenant_name OR t.visibility = 'global')
+        LEFT JOIN deployments s ON s.row_id = i.source_row_id
+        WHERE t.row_id = {deployment_row} AND i.source_row_id IS DISTINCT FROM t.row_id AND {creator_sees_target}
+            AND NOT {is_requester} AND NOT {has_succeeded_in_group} AND NOT ({is_parent_on_other_manager})
+            AND NOT ({workflow} IS NOT DISTINCT FROM 'uninstall' AND {is_uninstalled_reader})"
+    )
+}
+
+/// SQL condition: execution `x` interrupts the service of its deployment, as an uninstall does.
+const IS_INTERRUPTING: &str =
+    "EXISTS (SELECT FROM execution_admissions own WHERE own.execution_id = x.id AND own.respects_dependents)";
+
+/// Returns SQL for whether the source `s` may be about to end its dependency. Nothing waits for a parent, because its
+/// operations wait for the child's executions.
+fn may_leave() -> String {
+    format!(
+        "(NOT {IS_PARENT} AND EXISTS (SELECT FROM executions x WHERE x.deployment_row_id = s.row_id
+            AND x.status NOT IN {ENDED} AND x.status <> 'scheduled' AND {IS_INTERRUPTING}))"
+    )
+}
+
+/// Returns SQL for whether the queued execution `e` waits for an execution of one of its dependents.
+pub(crate) fn waits_for_dependents() -> String {
+    let dependencies = blocking_dependencies(&InterruptionSql {
+        deployment_row: "e.deployment_row_id",
+        user: "(SELECT username FROM users WHERE id = e.created_by)",
+        workflow: "e.workflow_id",
+        requesters: "admission.requesters",
+        group: "e.execution_group_id",
+    });
+    format!(
+        "EXISTS (SELECT FROM execution_admissions admission
+            WHERE admission.execution_id = e.id AND admission.respects_dependents
+                AND EXISTS (SELECT {dependencies} AND {} OFFSET 0) OFFSET 0)",
+        may_leave()
+    )
+}
+
+impl Store {
+    /// Checks that no other deployment depends on that of a running execution, unless the user has forced it.
+    ///
+    /// # Errors
+    /// [`StoreError::InUse`], which names the dependents.
+    pub async fn dependents_check(&self, claim: &ClaimedExecution, with_children: bool) -> Result<(), StoreError> {
+        let mut client = self.writer(&Bookkeeping).await?;
+        let transaction = client.transaction().await?;
+        let unforced = "SELECT coalesce(a.requesters, '{}') FROM executions e
+            LEFT JOIN execution_admissions a ON a.execution_id = e.id
+            WHERE e.id = $1 AND NOT e.is_forced AND NOT (e.workflow_id = 'update' AND e.parameters @> '{\"force\": true}')";
+        if let Some(row) = transaction.read_opt(unforced, &[&claim.id.0]).await? {
+            let requesters: Vec<Uuid> = row.get(0);
+            let removal = Interruption {
+                deployment_row: claim.deployment_row_id,
+                deployment: &claim.deployment,
+                user: &claim.creator,
+                workflow: Some(&claim.workflow),
+                with_children,
+                requesters: &requesters,
+                // A consumer that the group has installed again still needs these resources.
+                group: None,
+            };
+            removal.reject_if_depended_on(&transaction).await?;
+        }
+        transaction.commit_read().await
+    }
+}
+
+impl Interruption<'_> {
+    pub(crate) async fn reject_if_depended_on(&self, transaction: &Transaction<'_>) -> Result<(), StoreError> {
+        match self.dependents(transaction).await? {
+            Some(dependents) => Err(StoreError::InUse(dependents.message)),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) async fn dependents(&self, transaction: &Transaction<'_>) -> Result<Option<Dependents>, StoreError> {
+        let mut descriptions = self.children(transaction).await?;
+        let mut may_all_leave = descriptions.is_empty();
+        for (description, may_leave) in self.consumers(transaction).await? {
+            descriptions.push(description);
+            may_all_leave &= may_leave;
+        }
+        if descriptions.is_empty() {
+            return Ok(None);
+        }
+        let numbered = (1..)
+            .zip(descriptions)
+            .map(|(number, text)| format!("[{number}] {text}"));
+        let list = Vec::from_iter(numbered).join("\n");
+        let deployment = self.deployment;
+        let message = match self.workflow {
+            Some(workflow) => format!(
+                "Can't execute workflow `{workflow}` on deployment {deployment} - \
+                 existing installations depend on it:\n{list}"
+            ),
+            None => format!(
+                "Can't delete deployment {deployment} - the following existing installations depend on it:\n{list}"
+            ),
+        };
+        Ok(Some(Dependents { message, may_all_leave }))
+    }
+
+    /// Describes the deployments that have this one as their parent. Its own components do not block a workflow.
+    async fn children(&self, transaction: &Transaction<'_>) -> Result<Vec<String>, StoreError> {
+        if self.with_children {
+            return Ok(Vec::new());
+        }
+        let child = id_if_visible("c", "t.tenant_name", "$4");
+        let sql = format!(
+            "SELECT {child} FROM deployments t
+            JOIN deployments c ON c.tenant_name = t.tenant_name AND c.row_id <> t.row_id
+                AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', t.id))
+            WHERE t.row_id = $1 AND NOT ($3 AND EXISTS (SELECT FROM inter_deployment_dependencies i
+                WHERE i.source_row_id = $1 AND i.target_id = c.id AND i.dependency_creator LIKE 'component.%'))
+            ORDER BY c.created_at LIMIT $2"
+        );
+        let is_workflow = self.workflow.is_some();
+        let rows = transaction
+            .read(&sql, &[&self.deployment_row, &MAX_LISTED, &is_workflow, self.user])
+            .await?;
+        let parent = self.deployment;
+        let describe = |child: &str| format!("Deployment `{parent}` is the parent of deployment {child}");
+        Ok(rows.iter().map(|row| describe(row.get(0))).collect())
+    }
+
+    /// Describes the deployments that use this one, each with whether it may leave. Those that stay come first.
+    async fn consumers(&self, transaction: &Transaction<'_>) -> Result<Vec<(String, bool)>, StoreError> {
+        let dependencies = blocking_dependencies(&InterruptionSql {
+            deployment_row: "$1",
+            user: "$2",
+            workflow: "$3::text",
+            requesters: "$4",
+            group: "$5",
+        });
+        let is_visible = row_visible_condition("s", "t.tenant_name", "$2");
+        let sql = format!(
+            "SELECT i.dependency_creator, CASE WHEN {is_visible} THEN s.id
+                WHEN s.id IS NULL AND i.tenant_name = t.tenant_name THEN 'EXTERNAL:' || i.external_source::text END,
+                bool_and({})
+            {dependencies} GROUP BY 1, 2 ORDER BY 3, min(i.created_at), 1, 2 LIMIT $6",
+            may_leave()
+        );
+        let parameters: [&(dyn ToSql + Sync); 6] = [
+            &self.deployment_row,
+            self.user,
+            &self.workflow,
+            &self.requesters,
+            &self.group,
+            &MAX_LISTED,
+        ];
+        let rows = transaction.read(&sql, &parameters).await?;
+        let consumer = |row: &tokio_postgres::Row| (describe_consumer(row.get(0), row.get(1)), row.get(2));
+        Ok(rows.iter().map(consumer).collect())
+    }
+}
+
+/// Describes for an error message which deployment is the dependent, and in which node.
+fn describe_consumer(creator: &str, source: Option<&str>) -> String {
+    let Some(source) = source else {
+        return "A deployment that you cannot see uses the current deployment".into();
+    };
+    let mut parts = creator.split('.');
+    let kind = parts.next().unwrap_or_default();
+    let node = parts.next().unwrap_or("<unknown node>");
+    let uses = match kind {
+        "component" => "contains",
+        "sharedresource" => "uses a shared resource from",
+        _ => "uses capabilities of",
+    };
+    format!("Deployment `{source}` {uses} the current deployment in its node `{node}`")
+}

@@ -1,0 +1,239 @@
+//! Tests that every way of starting an execution meets every obstacle.
+
+use conclave_store::{DependencyWrite, GroupExecution, NewExecutionGroup};
+
+use super::outdated_updates::{empty_update_start, new_update};
+use super::*;
+
+/// The ways in which a stored execution begins. A request, a schedule, a policy and a component insert a new one.
+#[derive(Debug, Clone, Copy)]
+enum LateStart {
+    Queue,
+    ScheduledTime,
+    Group,
+    Resume,
+}
+
+struct Fixture {
+    server: TestDatabase,
+    store: Store,
+}
+
+fn execution(deployment: &str, workflow: &str) -> NewExecution {
+    NewExecution {
+        deployment: proofs::object(TENANT, deployment),
+        workflow: workflow.into(),
+        ignore_dependents: workflow == "install",
+        ..new_execution(ExecutionId(Uuid::now_v7()))
+    }
+}
+
+fn queued(deployment: &str, workflow: &str) -> NewExecution {
+    NewExecution {
+        queue: true,
+        ..execution(deployment, workflow)
+    }
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let server = TestDatabase::create().await;
+        let store = store(&server).await;
+        create_deployment(&store).await;
+        for id in ["web", "portal"] {
+            let deployment = new_deployment(TENANT, id, "bp");
+            store.deployment_create(&deployment).await.unwrap();
+        }
+        Self { server, store }
+    }
+
+    async fn sql(&self, sql: &str) {
+        self.server.connect().await.batch_execute(sql).await.unwrap();
+    }
+
+    async fn create(&self, new: NewExecution) -> ExecutionId {
+        self.store.execution_create(&new).await.unwrap();
+        new.id
+    }
+
+    async fn end(&self, id: ExecutionId, status: &str) {
+        self.sql(&format!(
+            "UPDATE executions SET status = '{status}', ended_at = now() WHERE id = '{id}'"
+        ))
+        .await;
+    }
+
+    /// Promotes the waiting executions, and returns the status and the error of one.
+    async fn outcome(&self, id: ExecutionId) -> String {
+        self.store.executions_promote().await.unwrap();
+        let sql = "SELECT concat_ws(': ', status, error) FROM executions WHERE id = $1";
+        let client = self.server.connect().await;
+        client.query_one(sql, &[&id.0]).await.unwrap().get(0)
+    }
+
+    async fn connect(&self, consumer: &str) {
+        let dependency = NewDependency {
+            creator: "sharedresource.database".into(),
+            target: Some("dep".into()),
+            ..NewDependency::default()
+        };
+        let (tenant, source) = (proofs::tenant(TENANT), proofs::object(TENANT, consumer));
+        self.store
+            .dependencies_create(&tenant, Some(&source), &[dependency], DependencyWrite::Add)
+            .await
+            .unwrap();
+    }
+
+    async fn start_group(&self, members: Vec<NewExecution>) {
+        let group = NewExecutionGroup {
+            id: Uuid::now_v7(),
+            tenant: proofs::tenant(TENANT),
+            workflow: members[0].workflow.clone(),
+            deployment_group: None,
+            concurrency: 1,
+        };
+        let member = |execution| GroupExecution {
+            execution: NewExecution {
+                group: Some(group.id),
+                ..execution
+            },
+            rejection: None,
+        };
+        let members = members.into_iter().map(member).collect();
+        self.store.execution_group_create(&group, members).await.unwrap();
+    }
+
+    /// Makes an execution of `dep` wait for another one. Returns the waiting one and the active one.
+    async fn make_wait(&self, start: LateStart, workflow: &str) -> (ExecutionId, ExecutionId) {
+        let mut new = queued("dep", workflow);
+        let id = new.id;
+        if let LateStart::Resume = start {
+            self.end(self.create(new.clone()).await, "failed").await;
+        }
+        let active = self.create(execution("dep", "install")).await;
+        match start {
+            LateStart::Queue => self.store.execution_create(&new).await.unwrap(),
+            LateStart::ScheduledTime => {
+                new.scheduled_for = Some(jiff::Timestamp::UNIX_EPOCH);
+                self.store.execution_create(&new).await.unwrap();
+            }
+            LateStart::Group => self.start_group(vec![new]).await,
+            LateStart::Resume => {
+                let target = proofs::object_with_id(TENANT, id);
+                assert!(self.store.execution_resume(&target, id, "h", false).await.unwrap());
+            }
+        }
+        let waiting = self.outcome(id).await;
+        assert!(["queued", "scheduled"].contains(&&*waiting), "{start:?}: {waiting}");
+        (id, active)
+    }
+
+    async fn add_obstacle(&self, obstacle: &str, active: ExecutionId) {
+        match obstacle {
+            "depend on it" => self.connect("web").await,
+            "was interrupted" => {
+                let update = new_update(&empty_update_start());
+                self.store.update_create(&update, None).await.unwrap();
+                self.sql(&format!(
+                    "UPDATE deployment_updates SET execution_id = '{active}', state = 'executing_workflow', before = '{{}}'"
+                ))
+                .await;
+            }
+            "is unfinished" => {
+                self.sql(&format!(
+                    "INSERT INTO deployment_modifications (id, deployment_row_id, modified_nodes, node_instances)
+                    SELECT '{active}', row_id, '{{}}', '{{}}' FROM deployments WHERE id = 'dep'"
+                ))
+                .await;
+            }
+            _ => {}
+        }
+    }
+
+    async fn clear(&self) {
+        self.sql(
+            "DELETE FROM deployment_updates; DELETE FROM deployment_modifications; DELETE FROM executions;
+            DELETE FROM inter_deployment_dependencies",
+        )
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn every_start_is_refused_for_an_obstacle_that_has_appeared_since_the_request() {
+    use LateStart::{Group, Queue, Resume, ScheduledTime};
+    let fixture = Fixture::new().await;
+    for start in [Queue, ScheduledTime, Group, Resume] {
+        for obstacle in ["none", "depend on it", "was interrupted", "is unfinished"] {
+            let (waiting, active) = fixture.make_wait(start, "update").await;
+            fixture.add_obstacle(obstacle, active).await;
+            fixture.end(active, "cancelled").await;
+            let outcome = fixture.outcome(waiting).await;
+            if obstacle == "none" {
+                assert_eq!(outcome, "pending", "{start:?}");
+            } else {
+                let is_refused = outcome.starts_with("failed") && outcome.contains(obstacle);
+                assert!(is_refused, "{start:?}, {obstacle}: {outcome}");
+                let request = fixture.store.execution_create(&execution("dep", "update")).await;
+                assert!(request.unwrap_err().to_string().contains(obstacle), "{obstacle}");
+            }
+            fixture.clear().await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn each_obstacle_allows_the_workflows_that_it_does_not_concern() {
+    let fixture = Fixture::new().await;
+    for (obstacle, workflow) in [
+        ("depend on it", "install"),
+        ("was interrupted", "uninstall"),
+        ("is unfinished", "install"),
+    ] {
+        let (waiting, active) = fixture.make_wait(LateStart::Queue, workflow).await;
+        fixture.add_obstacle(obstacle, active).await;
+        fixture.end(active, "cancelled").await;
+        assert_eq!(fixture.outcome(waiting).await, "pending", "{obstacle}");
+        fixture.clear().await;
+    }
+}
+
+#[tokio::test]
+async fn a_consumers_own_execution_releases_the_deployment_only_for_its_own_requests() {
+    let fixture = Fixture::new().await;
+    fixture.connect("web").await;
+    let heal = fixture.create(execution("web", "heal")).await;
+    let foreign = fixture.store.execution_create(&execution("dep", "uninstall")).await;
+    assert!(matches!(foreign, Err(StoreError::InUse(_))), "{foreign:?}");
+    let waiting = fixture.create(queued("dep", "uninstall")).await;
+
+    let requested_by = |requester, deployment: &str, workflow| NewExecution {
+        deployment: proofs::object_for_execution(TENANT, deployment, requester),
+        ..queued(deployment, workflow)
+    };
+    let direct = fixture.create(requested_by(heal, "portal", "install")).await;
+    let indirect = fixture.create(requested_by(direct, "dep", "stop")).await;
+    assert_eq!(fixture.outcome(indirect).await, "pending");
+    fixture.end(indirect, "terminated").await;
+    assert_eq!(fixture.outcome(waiting).await, "queued");
+
+    fixture.end(heal, "terminated").await;
+    assert!(fixture.outcome(waiting).await.contains("`web` uses a shared resource"));
+}
+
+#[tokio::test]
+async fn a_group_runs_a_consumer_first_and_its_provider_only_after_a_success() {
+    let fixture = Fixture::new().await;
+    fixture.connect("web").await;
+    for (end, expected) in [("failed", "failed"), ("terminated", "pending")] {
+        let members = vec![queued("dep", "uninstall"), queued("web", "uninstall")];
+        let (provider, consumer) = (members[0].id, members[1].id);
+        fixture.start_group(members).await;
+        assert_eq!(fixture.outcome(consumer).await, "pending");
+        assert_eq!(fixture.outcome(provider).await, "queued");
+        let waits = fixture.store.execution_waits_for(provider).await.unwrap();
+        assert!(waits[0].what.contains("depend on this one"), "{waits:?}");
+        fixture.end(consumer, end).await;
+        assert!(fixture.outcome(provider).await.starts_with(expected), "{end}");
+    }
+}
