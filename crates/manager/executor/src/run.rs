@@ -74,7 +74,7 @@ impl StopReason {
 impl From<StoreError> for StopReason {
     fn from(error: StoreError) -> Self {
         match error {
-            StoreError::Fenced(_) | StoreError::NotFound(_) => Self::Fenced,
+            StoreError::Fenced(_) => Self::Fenced,
             other => Self::Fatal(other.to_string()),
         }
     }
@@ -511,6 +511,7 @@ impl Run {
 
     /// Waits until an operation finishes, a delayed operation is due, or the execution changes.
     async fn wait(&mut self, engine: &mut Engine, only_force: bool) -> Result<(), StopReason> {
+        self.executor.inner.startups.finish(self.claim.id);
         let delay = engine
             .next_wake_ms()
             .map(|at| Duration::from_millis((at - now_ms()).max(0) as u64));
