@@ -1,7 +1,7 @@
 //! The changes that the user of an update has skipped. They stay in the instances' system properties until a later
 //! update applies them, or the instance is uninstalled.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Not;
 
 use serde::{Deserialize, Serialize};
@@ -50,9 +50,8 @@ impl PendingChanges {
 impl UpdateDiff {
     /// Adds the changes that earlier updates have skipped. The topology is that during the update.
     pub fn add_pending_changes(&mut self, topology: &Topology) {
-        let is_kept = |removed: &std::collections::BTreeSet<String>, id: &str| {
-            topology.state_of(id) == "started" && !removed.contains(id)
-        };
+        let is_kept =
+            |removed: &BTreeSet<String>, id: &str| topology.state_of(id) == "started" && !removed.contains(id);
         for id in topology.instance_ids() {
             let pending = PendingChanges::of(topology, id);
             if pending.pending_install && !topology.is_installed(id) && !self.removed.contains(id) {
@@ -73,6 +72,21 @@ impl UpdateDiff {
                 }
             }
         }
+    }
+
+    /// Leaves those new instances to the `install` workflow that the update cannot install. The topology is that during
+    /// the update.
+    pub fn postpone_installs(&mut self, topology: &Topology) {
+        let existing = Vec::from_iter(topology.instance_ids().filter(|id| !self.added.contains(*id)));
+        let has_nothing_installed = !existing.is_empty() && !existing.iter().any(|id| topology.is_installed(id));
+        if topology.is_uninstalled || has_nothing_installed {
+            self.postponed = std::mem::take(&mut self.added);
+            return;
+        }
+        let is_missing = |id: &&str| topology.state_of(id) != "started" && !self.removed.contains(*id);
+        let blocked = topology.dependents(existing.into_iter().filter(is_missing));
+        let added = std::mem::take(&mut self.added).into_iter();
+        (self.postponed, self.added) = added.partition(|id| blocked.contains(id.as_str()));
     }
 }
 
@@ -101,28 +115,29 @@ impl Program {
             changes.pending_reinstall = true;
             changes.installed_values = installed.get(id).cloned().unwrap_or_default();
         }
+        let mut links = links_to(&difference.postponed, topology, difference);
         if is_set(parameters, "skip_install") {
             for id in &difference.added {
                 pending.entry(id.clone()).or_default().pending_install = true;
             }
-            let mut links = difference.extended.clone();
-            links.extend(links_to_added(topology, difference));
-            links.retain(|link| !difference.removed.contains(&link.target));
-            for link in links {
-                let source = pending.entry(link.source.clone()).or_default();
-                source.pending_relationships.push(link);
-            }
+            links.extend(difference.extended.iter().cloned());
+            links.extend(links_to(&difference.added, topology, difference));
+        }
+        links.retain(|link| !difference.removed.contains(&link.target));
+        for link in links {
+            let source = pending.entry(link.source.clone()).or_default();
+            source.pending_relationships.push(link);
         }
         pending
     }
 }
 
-/// Returns the relationships from running instances to added ones. The `install` workflow would not establish them.
-fn links_to_added(topology: &Topology, difference: &UpdateDiff) -> Vec<Link> {
-    let mut links = Vec::new();
+/// Returns the relationships from running instances to new ones. The `install` workflow would not establish them.
+fn links_to(new: &BTreeSet<String>, topology: &Topology, difference: &UpdateDiff) -> BTreeSet<Link> {
+    let mut links = BTreeSet::new();
     for source in difference.started.difference(&difference.removed) {
         let mut relationships = topology.relationships(source);
-        relationships.retain(|relationship| difference.added.contains(relationship.target));
+        relationships.retain(|relationship| new.contains(relationship.target));
         links.extend(relationships.iter().map(|relationship| Link {
             source: source.clone(),
             target: relationship.target.to_owned(),
