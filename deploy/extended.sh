@@ -2,7 +2,7 @@
 # The long suites of `deploy/test --extended`. That script sources this file after environment.sh.
 : "${cache:?}" "${repository:?}" "${portable_dir:?}" "${oldest_glibc:?}" "${build_options:?}"
 
-suites=(dependencies advisories properties simulations full files api aws integrations backups killed damaged-servers matrix lifetime lifetime-replays patroni consul load agents image install machines rollback upgrades drills latency composition fuzz)
+suites=(dependencies advisories properties simulations model full files api aws integrations backups killed damaged-servers matrix lifetime lifetime-replays patroni consul load agents image install machines rollback upgrades drills latency composition fuzz)
 
 check_suite_names() {
     local name
@@ -68,6 +68,11 @@ suite_properties() {
 
 suite_simulations() {
     CONCLAVE_SIM_SECONDS=${CONCLAVE_SIM_SECONDS-20} nextest --profile extended -E 'test(/simulation::/)'
+}
+
+# See docs/development/model-test.md.
+suite_model() {
+    CONCLAVE_MODEL_SECONDS=${CONCLAVE_MODEL_SECONDS-600} nextest --profile extended -E 'test(=concurrent_users_keep_the_invariants)'
 }
 
 # The fault scenarios and full-size variants whose logic a regular test covers more cheaply. Their #[ignore] names this

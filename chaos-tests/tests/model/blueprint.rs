@@ -1,0 +1,230 @@
+//! Writes the blueprints of a scenario, and states the values that their functions must have.
+
+use serde_json::{Map, Value, json};
+
+use crate::scenario::{
+    Blueprint, Deployment, Feature, GROUP, Node, NodeKind, Operation, Property, Region, SHARED_SERVICE, Scenario,
+    name_of,
+};
+
+pub const SCRIPT_NAME: &str = "stand-in.sh";
+const CONSTANT: &str = "constant";
+
+/// Returns the main file of one version of a blueprint.
+pub fn render(scenario: &Scenario, blueprint: Blueprint, version: u8) -> String {
+    let writer = Writer { scenario, version };
+    let mut nodes = Map::new();
+    let mut members = Vec::new();
+    for node in scenario.nodes_of(blueprint).filter(|node| writer.includes(node)) {
+        nodes.insert(node.name.clone(), writer.node(node));
+        if node.is_grouped {
+            members.push(&node.name);
+        }
+    }
+    let properties = json!({"value": {"default": ""}});
+    let mut document = json!({
+        "tosca_definitions_version": "cloudify_dsl_1_5",
+        "imports": ["cloudify/types/types.yaml"],
+        "inputs": writer.inputs(),
+        "labels": writer.labels(blueprint),
+        "node_types": {
+            "service": {"derived_from": "cloudify.nodes.Root", "properties": properties},
+            "host": {"derived_from": "cloudify.nodes.Compute", "properties": properties},
+        },
+        "node_templates": nodes,
+        "capabilities": {"address": {"value": CONSTANT}},
+    });
+    if !members.is_empty() {
+        let minimum = u8::from(blueprint == Blueprint::Shared);
+        let counts = json!({"default_instances": 1, "min_instances": minimum});
+        document["groups"] = json!({GROUP: {"members": members}});
+        document["policies"] =
+            json!({"scaling": {"type": "cloudify.policies.scaling", "targets": [GROUP], "properties": counts}});
+    }
+    if scenario.has(Feature::DerivedName) {
+        let name = json!({"concat": ["in-", {"get_input": "region"}]});
+        document["deployment_settings"] = json!({"display_name": name});
+    }
+    document.to_string()
+}
+
+pub fn expected_url(region: Region) -> String {
+    format!("https://{}", name_of(region))
+}
+
+pub fn expected_name(region: Region) -> String {
+    format!("in-{}", name_of(region))
+}
+
+/// The facts about an instance from which its property is computed.
+pub struct PropertyContext<'a> {
+    pub version: u8,
+    pub region: Region,
+    pub instance: &'a str,
+    pub container: Option<&'a str>,
+}
+
+pub fn expected_value(property: Property, context: &PropertyContext<'_>) -> String {
+    match property {
+        Property::Constant | Property::Label | Property::SharedCapability => CONSTANT.to_owned(),
+        Property::Version => format!("v{}", context.version),
+        Property::Input => name_of(context.region),
+        Property::DerivedInput => expected_url(context.region),
+        Property::StringFunction => name_of(context.region).to_uppercase(),
+        Property::OwnAttribute => context.instance.to_owned(),
+        Property::ContainerAttribute => context.container.unwrap_or(CONSTANT).to_owned(),
+    }
+}
+
+fn instance_id(node: &str) -> Value {
+    json!({"get_attribute": [node, "node_instance_id"]})
+}
+
+/// Returns a stand-in operation. Its inputs become the fields of a [`crate::ledger::Call`].
+fn stand_in(node: &Node, operation: Operation, mut inputs: Value) -> Value {
+    inputs["step"] = json!(operation);
+    inputs["node"] = json!(node.name);
+    inputs["kind"] = json!(node.kind);
+    inputs["deployment"] = json!({"get_sys": ["deployment", "id"]});
+    json!({"implementation": SCRIPT_NAME, "executor": "central_deployment_agent", "max_retries": 0, "inputs": inputs})
+}
+
+struct Writer<'s> {
+    scenario: &'s Scenario,
+    version: u8,
+}
+
+impl Writer<'_> {
+    fn has_shared_deployment(&self) -> bool {
+        self.scenario.begins_with(Deployment::Shared)
+    }
+
+    fn includes(&self, node: &Node) -> bool {
+        let lacks_deployment = node.kind == NodeKind::SharedResource && !self.has_shared_deployment();
+        self.scenario.is_present(node, self.version) && !lacks_deployment
+    }
+
+    fn inputs(&self) -> Value {
+        let mut inputs = json!({
+            "region": {"type": "string", "default": Region::default()},
+            "url": {"default": {"concat": ["https://", {"get_input": "region"}]}},
+        });
+        if self.scenario.has(Feature::OptionalInputs) {
+            inputs["port"] = json!({"type": "integer", "required": false, "constraints": [{"greater_than": 0}]});
+            inputs["template"] = json!({"type": "blueprint_id", "required": false});
+        }
+        inputs
+    }
+
+    fn labels(&self, blueprint: Blueprint) -> Value {
+        let mut labels = json!({"team": {"values": [CONSTANT]}, "region": {"values": [{"get_input": "region"}]}});
+        if blueprint == Blueprint::App && self.scenario.has(Feature::DerivedParent) {
+            labels["csys-obj-parent"] = json!({"values": [{"concat": ["environment-", {"get_input": "region"}]}]});
+        }
+        if blueprint == Blueprint::App && self.scenario.has(Feature::Disposable) {
+            labels["csys-allow-reinstall"] = json!({"values": ["all"]});
+        }
+        if blueprint == Blueprint::Shared && self.scenario.has(Feature::OnDemand) {
+            labels["csys-obj-type"] = json!({"values": ["on-demand-resource"]});
+        }
+        labels
+    }
+
+    fn node(&self, node: &Node) -> Value {
+        let mut template = match node.kind {
+            NodeKind::Service | NodeKind::Host => json!({
+                "type": node.kind,
+                "properties": {"value": self.property(node)},
+                "interfaces": self.interfaces(node),
+            }),
+            NodeKind::Component => json!({
+                "type": "cloudify.nodes.Component",
+                "properties": {"resource_config": {
+                    "blueprint": {"id": Blueprint::Child.id(self.version), "external_resource": true},
+                    "deployment": {"inputs": {"region": {"get_input": "region"}}, "logs": false},
+                }},
+            }),
+            NodeKind::SharedResource => json!({
+                "type": "cloudify.nodes.SharedResource",
+                "properties": {"resource_config": {"deployment": {"id": Deployment::Shared}}},
+            }),
+        };
+        if node.kind == NodeKind::Host {
+            template["properties"]["agent_config"] = json!({"install_method": "none"});
+        }
+        let minimum = u8::from(node.name == SHARED_SERVICE);
+        let counts = json!({"default_instances": 1 + node.extra_instances, "min_instances": minimum});
+        template["capabilities"] = json!({"scalable": {"properties": counts}});
+        template["relationships"] = json!(self.relationships(node));
+        template
+    }
+
+    fn property(&self, node: &Node) -> Value {
+        match (node.property, self.scenario.container_of(node)) {
+            (Property::Version, _) => json!(format!("v{}", self.version)),
+            (Property::Input, _) => json!({"get_input": "region"}),
+            (Property::DerivedInput, _) => json!({"get_input": "url"}),
+            (Property::StringFunction, _) => json!({"string_upper": {"get_input": "region"}}),
+            (Property::Label, _) => json!({"get_label": ["team", 0]}),
+            (Property::OwnAttribute, _) => instance_id("SELF"),
+            (Property::ContainerAttribute, Some(container)) => instance_id(&container.name),
+            (Property::SharedCapability, _) if self.has_shared_deployment() => {
+                json!({"get_capability": [Deployment::Shared, "address"]})
+            }
+            (Property::Constant | Property::ContainerAttribute | Property::SharedCapability, _) => json!(CONSTANT),
+        }
+    }
+
+    fn interfaces(&self, node: &Node) -> Value {
+        let mut interfaces = json!({});
+        let mandatory = [Operation::Create, Operation::Start, Operation::Delete];
+        for &operation in mandatory.iter().chain(&node.operations) {
+            let interface = match operation {
+                Operation::Postconfigure => continue,
+                Operation::CheckStatus => "cloudify.interfaces.validation",
+                _ => "cloudify.interfaces.lifecycle",
+            };
+            let mut inputs = json!({"instance": instance_id("SELF")});
+            if matches!(operation, Operation::Create | Operation::Update) {
+                inputs["value"] = json!({"get_property": ["SELF", "value"]});
+            }
+            if let (Operation::Create, Some(container)) = (operation, self.scenario.container_of(node)) {
+                inputs["peer"] = instance_id(&container.name);
+                inputs["peer_kind"] = json!(container.kind);
+            }
+            interfaces[interface][name_of(operation)] = stand_in(node, operation, inputs);
+        }
+        interfaces
+    }
+
+    fn relationships(&self, node: &Node) -> Vec<Value> {
+        let mut relationships = Vec::new();
+        if let Some(container) = self.scenario.container_of(node) {
+            relationships.push(json!({"type": "cloudify.relationships.contained_in", "target": container.name}));
+        }
+        let mut operations = vec![Operation::Establish, Operation::Unlink];
+        if node.operations.contains(&Operation::Postconfigure) {
+            operations.push(Operation::Postconfigure);
+        }
+        for connection in &node.connections {
+            let Some(target) = self.scenario.node(&connection.target) else {
+                continue;
+            };
+            if connection.absent_in.contains(&self.version) || !self.includes(target) {
+                continue;
+            }
+            let mut interface = Map::new();
+            for &operation in &operations {
+                let inputs =
+                    json!({"instance": instance_id("SOURCE"), "peer": instance_id("TARGET"), "peer_kind": target.kind});
+                interface.insert(name_of(operation), stand_in(node, operation, inputs));
+            }
+            relationships.push(json!({
+                "type": "cloudify.relationships.connected_to",
+                "target": target.name,
+                "source_interfaces": {"cloudify.interfaces.relationship_lifecycle": interface},
+            }));
+        }
+        relationships
+    }
+}
