@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use conclave_model::TenantName;
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_store::{ClaimedHookEvent, StoreError};
@@ -51,6 +52,8 @@ struct HookQueue {
     executor: Executor,
     execution_changes: broadcast::Receiver<ExecutionId>,
     running: Arc<RunningHooks>,
+    /// The tenant of the last event. The next event belongs to another one, if possible.
+    previous_tenant: TenantName,
     /// Whether this manager had a hooks file at its last maintenance.
     has_hooks: bool,
     maintained_at: Option<Instant>,
@@ -99,7 +102,7 @@ impl HookQueue {
         Ok(())
     }
 
-    async fn start_next(&self, file: &Path) -> RoundResult {
+    async fn start_next(&mut self, file: &Path) -> RoundResult {
         let executor = self.executor.clone();
         let options = &executor.inner.options;
         let live = options.live.borrow().clone();
@@ -111,9 +114,14 @@ impl HookQueue {
         let path = file.to_owned();
         let hooks = tokio::task::spawn_blocking(move || read_hooks(&path)).await?;
         let hooks = hooks.map_err(|error| format!("failed to read the hooks in {}: {error}", file.display()))?;
-        let Some(event) = executor.store().hook_event_claim(&busy, LEASE).await? else {
+        let claimed = executor
+            .store()
+            .hook_event_claim(&self.previous_tenant, &busy, LEASE)
+            .await?;
+        let Some(event) = claimed else {
             return Ok(Round::Done);
         };
+        self.previous_tenant = event.tenant_name.clone();
         let Some(hook) = hooks.into_iter().find(|hook| hook.matches(&event)) else {
             executor.store().hook_event_finish(&event).await?;
             return Ok(Round::More);
@@ -138,6 +146,7 @@ impl Executor {
             executor: self.clone(),
             execution_changes: self.inner.execution_changes.subscribe(),
             running: Arc::default(),
+            previous_tenant: TenantName::default(),
             has_hooks: false,
             maintained_at: None,
         };

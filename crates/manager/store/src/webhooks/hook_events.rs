@@ -43,23 +43,32 @@ impl Store {
         client.write(sql, &[&name, &live]).await.map(drop)
     }
 
-    /// Claims the oldest due event that does not belong to one of the `busy` tenants. It is due again after `lease`.
+    /// Claims the oldest due event of the next tenant that has one and is not `busy`. The tenants follow `previous` in
+    /// the order of their names, and then start over. The event is due again after `lease`.
     pub async fn hook_event_claim(
         &self,
+        previous: &TenantName,
         busy: &[String],
         lease: Duration,
     ) -> Result<Option<ClaimedHookEvent>, StoreError> {
+        let first_event = |tenants: &str| {
+            format!(
+                "(SELECT position FROM health.hook_events
+                WHERE {tenants} AND {IS_DUE} AND tenant_name <> ALL($1) AND {NO_HOLD}
+                ORDER BY tenant_name, position LIMIT 1 FOR UPDATE SKIP LOCKED)"
+            )
+        };
+        let of_later_tenant = first_event("tenant_name > $3");
+        let of_earlier_tenant = first_event("tenant_name <= $3");
         let sql = format!(
             "UPDATE health.hook_events e SET {CLAIM}
-            WHERE position = (
-                SELECT position FROM health.hook_events WHERE {IS_DUE} AND tenant_name <> ALL($1) AND {NO_HOLD}
-                ORDER BY position LIMIT 1 FOR UPDATE SKIP LOCKED)
+            WHERE position = coalesce({of_later_tenant}, {of_earlier_tenant})
             RETURNING position, event_type, created_at, tenant_name, execution_id, workflow_id, deployment_id,
                 blueprint_id, parameters, is_system_workflow, attempts AS attempt,
                 (SELECT u.id FROM users u, tenants t WHERE u.id = e.user_id AND t.name = e.tenant_name) AS user_id"
         );
         let client = self.writer(&Bookkeeping).await?;
-        let Some(row) = client.write_opt(&sql, &[&busy, &lease.as_secs_f64()]).await? else {
+        let Some(row) = client.write_opt(&sql, &[&busy, &lease.as_secs_f64(), previous]).await? else {
             return Ok(None);
         };
         let execution_id = ExecutionId(row.get("execution_id"));

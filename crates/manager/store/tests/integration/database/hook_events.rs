@@ -1,5 +1,7 @@
 //! Tests the queue of event hooks.
 
+use conclave_model::TenantName;
+
 use super::clock::connect;
 use super::*;
 
@@ -40,16 +42,21 @@ async fn a_hook_event_stays_queued_until_an_attempt_finishes_it() {
     change_status(&session, &["failed"]).await;
     session.batch_execute("DELETE FROM deployments").await.unwrap();
 
+    let previous = TenantName::default();
     assert!(
         store
-            .hook_event_claim(&[TENANT.to_owned()], LEASE)
+            .hook_event_claim(&previous, &[TENANT.to_owned()], LEASE)
             .await
             .unwrap()
             .is_none()
     );
-    let expired = store.hook_event_claim(&[], Duration::ZERO).await.unwrap().unwrap();
+    let expired = store
+        .hook_event_claim(&previous, &[], Duration::ZERO)
+        .await
+        .unwrap()
+        .unwrap();
     let mut events = Vec::new();
-    while let Some(event) = store.hook_event_claim(&[], LEASE).await.unwrap() {
+    while let Some(event) = store.hook_event_claim(&previous, &[], LEASE).await.unwrap() {
         assert_eq!((event.deployment_id.as_str(), event.user_id), ("dep", Some(0)));
         events.push(event);
     }
@@ -64,5 +71,23 @@ async fn a_hook_event_stays_queued_until_an_attempt_finishes_it() {
         assert!(store.hook_event_postpone(event, Duration::ZERO).await.unwrap());
         store.hook_event_finish(event).await.unwrap();
     }
-    assert!(store.hook_event_claim(&[], LEASE).await.unwrap().is_none());
+    assert!(store.hook_event_claim(&previous, &[], LEASE).await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn tenants_take_turns_in_the_hook_queue() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    let fill = "INSERT INTO health.hook_events
+            (event_type, tenant_name, execution_id, workflow_id, deployment_id, is_system_workflow)
+        SELECT 'workflow_started', left(name, 1), gen_random_uuid(), 'install', name, false
+        FROM unnest(ARRAY['b1', 'b2', 'b3', 'b4', 'c1', 'a1', 'a2']) name";
+    connect(&server).await.batch_execute(fill).await.unwrap();
+    let mut previous = TenantName::default();
+    let mut order = Vec::new();
+    while let Some(event) = store.hook_event_claim(&previous, &[], LEASE).await.unwrap() {
+        previous = event.tenant_name;
+        order.push(event.deployment_id);
+    }
+    assert_eq!(order, ["a1", "b1", "c1", "a2", "b2", "b3", "b4"]);
 }
