@@ -1,18 +1,21 @@
 //! Starts the workflows of a policy's triggers when the policy fires.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use conclave_auth::Permission;
 use conclave_executor::authorize_on_behalf;
 use conclave_executor::{StartError, StartExecutionRequest};
-use conclave_runtime::clock;
+use conclave_runtime::{Tasks, clock};
 use conclave_store::TenantUser;
 use conclave_store::{NewExecution, PolicyConditions, PolicyDeployment, StoreError};
 use conclave_types::{EventKind, EventRecord, ExecutionId};
-use tokio::sync::mpsc;
+use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::Metrics;
+use crate::firing_queue::FiringQueues;
 use crate::watch::{POLL_INTERVAL, PolicyFiring};
 
 /// Minimum interval between firings, in seconds. Within it, firings from the two managers that watch a deployment count
@@ -43,17 +46,66 @@ impl PolicyFiring {
     }
 }
 
+/// The policy and the instance of a firing.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct FiringKey {
+    deployment: i64,
+    group: String,
+    policy: String,
+    instance: String,
+}
+
+/// Runs the triggers of firings, with a task for each tenant. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct TriggerRunner {
+    metrics: Arc<Metrics>,
+    tasks: Tasks,
+    queues: Arc<Mutex<FiringQueues<FiringKey, (PolicyFiring, Instant)>>>,
+}
+
+impl TriggerRunner {
+    pub(crate) fn new(metrics: Arc<Metrics>, tasks: Tasks) -> Self {
+        let queues = Arc::new(Mutex::new(FiringQueues::new()));
+        Self { metrics, tasks, queues }
+    }
+
+    pub(crate) fn submit(&self, fired: PolicyFiring) {
+        let tenant = fired.deployment.tenant.to_string();
+        let key = FiringKey {
+            deployment: fired.deployment.row_id,
+            group: fired.firing.policy.group.clone(),
+            policy: fired.firing.policy.name.clone(),
+            instance: fired.firing.instance.clone(),
+        };
+        let needs_task = self.queues.lock().push(&tenant, key, (fired, Instant::now()));
+        if needs_task {
+            let running = self.tasks.until_shutdown(self.clone().run_queue(tenant));
+            self.tasks.spawn("policy triggers", running);
+        }
+    }
+
+    async fn run_queue(self, tenant: String) {
+        loop {
+            let next = self.queues.lock().pop(&tenant);
+            let Some((fired, fired_at)) = next else { return };
+            let metrics = Arc::clone(&self.metrics);
+            let running = async move { metrics.run_triggers(&fired, fired_at.elapsed()).await };
+            // In a task of its own, a panic is logged and does not stop the tenant's queue.
+            let task = self.tasks.spawn("policy firing", self.tasks.until_shutdown(running));
+            let _finished_or_panicked = task.join().await;
+        }
+    }
+}
+
 impl Metrics {
-    pub(crate) async fn run_triggers(&self, mut firings: mpsc::Receiver<PolicyFiring>) {
-        while let Some(fired) = firings.recv().await {
-            match self.start_workflows(&fired).await {
-                // If the condition persists, the policy fires again later.
-                Ok(())
-                | Err(
-                    StartError::Running(_) | StartError::Store(StoreError::Unavailable(_) | StoreError::UnknownOutcome),
-                ) => {}
-                Err(error) => self.report_trigger_failure(&fired, &error.to_string()).await,
-            }
+    async fn run_triggers(&self, fired: &PolicyFiring, waited: Duration) {
+        match self.start_workflows(fired, waited).await {
+            // If the condition persists, the policy fires again later.
+            Ok(())
+            | Err(
+                StartError::Running(_) | StartError::Store(StoreError::Unavailable(_) | StoreError::UnknownOutcome),
+            ) => {}
+            Err(error) => self.report_trigger_failure(fired, &error.to_string()).await,
         }
     }
 
@@ -73,12 +125,15 @@ impl Metrics {
         }
     }
 
-    async fn start_workflows(&self, fired: &PolicyFiring) -> Result<(), StartError> {
+    async fn start_workflows(&self, fired: &PolicyFiring, waited: Duration) -> Result<(), StartError> {
         let event = &fired.firing.event;
         let observation = format!("{} is {}", event["service"], event["metric"]);
         let (executions, events) = self.prepare_workflows(fired, &observation).await?;
         let store = &self.options.store;
-        if store.policy_fire(fired.conditions(), &executions, &events).await? {
+        let mut conditions = fired.conditions();
+        // The other manager may have handled the same incident while this firing was waiting.
+        conditions.interval += waited.as_secs_f64();
+        if store.policy_fire(conditions, &executions, &events).await? {
             fired.log_start();
         }
         Ok(())

@@ -13,18 +13,15 @@ use conclave_runtime::{Live, Tasks};
 use conclave_status::details::MetricsDetails;
 use conclave_store::Store;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, watch};
 
+use crate::firing::TriggerRunner;
 use crate::influx::{Influx, MetricsError, ResponseFormat};
 use crate::rollup_cache::RollupCache;
 use crate::scrape::MetricMetadata;
 use crate::watch::Watches;
 use crate::write_buffer::WriteBuffer;
 use crate::writer::WriteFailure;
-
-/// Capacity of the queue of firings that wait to be written to the database. A dropped firing is repeated if its
-/// condition persists.
-const FIRING_QUEUE_CAPACITY: usize = 1024;
 
 /// Configuration and dependencies of the metrics service.
 pub struct MetricsOptions {
@@ -131,18 +128,16 @@ impl Metrics {
     /// Starts InfluxDB and the background tasks.
     pub fn start(options: MetricsOptions, tasks: &Tasks) -> Arc<Self> {
         let metrics = Self::unstarted(options);
-        let (fired, firings) = mpsc::channel(FIRING_QUEUE_CAPACITY);
+        let triggers = TriggerRunner::new(Arc::clone(&metrics), tasks.clone());
         let access = BrokerCredentials::for_managers(&metrics.options.identity);
         metrics.start_server(tasks);
         let owner = tasks.clone();
-        let ingest = metrics.once_ready(tasks, |this| async move { this.ingest(access, fired, &owner).await });
+        let ingest = metrics.once_ready(tasks, |this| async move { this.ingest(access, triggers, &owner).await });
         tasks.spawn_event_loop("metrics consumer", ingest);
         metrics.start_writer(tasks);
         metrics.start_retention(tasks);
         metrics.start_watches(tasks);
         metrics.start_auto_heal(tasks);
-        let triggers = metrics.once_ready(tasks, |this| async move { this.run_triggers(firings).await });
-        tasks.spawn_event_loop("policy triggers", triggers);
         metrics.start_scraper(tasks);
         metrics.start_history_copy(tasks);
         metrics

@@ -10,9 +10,9 @@ use conclave_messaging::{BrokerCredentials, Consumer, Delivery, Queue};
 use conclave_policies::Point;
 use conclave_runtime::{Tasks, clock};
 use conclave_store::{MetricSource, retry_on_unavailable};
-use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
+use crate::firing::TriggerRunner;
 use crate::handle::lock;
 use crate::watch::PolicyFiring;
 use crate::{Metrics, line_protocol};
@@ -38,7 +38,7 @@ const ACCEPTED_AGE_SECS: std::ops::Range<f64> = -60.0..86_400.0;
 type InstanceCache = HashMap<(Option<String>, String, String), (Option<Arc<MetricSource>>, Instant)>;
 
 impl Metrics {
-    pub(crate) async fn ingest(&self, access: BrokerCredentials, fired: mpsc::Sender<PolicyFiring>, tasks: &Tasks) {
+    pub(crate) async fn ingest(&self, access: BrokerCredentials, triggers: TriggerRunner, tasks: &Tasks) {
         let queue = Queue::Metrics(self.options.identity.name.clone());
         let (consumer, mut deliveries) =
             Consumer::start_on_all(self.options.brokers.clone(), access, queue, PREFETCH, tasks);
@@ -54,7 +54,7 @@ impl Metrics {
                     let firings = self.handle_delivery(&delivery, &mut cache).await;
                     delivery.ack().await;
                     for firing in firings {
-                        let _dropped_if_full = fired.try_send(firing);
+                        triggers.submit(firing);
                     }
                     tokio::task::yield_now().await;
                 }

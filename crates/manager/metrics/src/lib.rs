@@ -10,6 +10,7 @@ mod auto_heal;
 mod damage;
 mod file_listing;
 mod firing;
+mod firing_queue;
 mod handle;
 mod heal_cache;
 mod heal_inputs;
