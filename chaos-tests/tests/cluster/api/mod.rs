@@ -1,7 +1,9 @@
 //! API behaviour without faults, on a standalone API, the shared manager or in-process managers.
 
+mod advised_commands;
 mod atomic_requests;
 mod audit_log;
+pub(crate) mod backlogs;
 mod bad_input;
 mod cfy;
 mod compatibility;
@@ -20,10 +22,12 @@ mod execution_tokens;
 mod failed_executions;
 mod file_server;
 mod files_command;
+mod given_values;
 mod hooks;
 mod idempotency_keys;
 mod included_fields;
 mod isolation;
+mod late_starts;
 mod lost_definitions;
 mod manual_blueprints;
 mod manual_tasks;
@@ -40,6 +44,7 @@ mod previews;
 mod privilege_escalation;
 mod progress;
 mod property_context;
+mod reference_races;
 mod references;
 mod reinstalls;
 mod request_memory;
@@ -50,6 +55,7 @@ mod scale_in;
 mod script_sources;
 mod secret_masks;
 mod secret_routes;
+mod shared_resources;
 mod side_effects;
 mod snapshot_uploads;
 mod ssh_host_keys;

@@ -16,6 +16,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::admission::Admission;
 use crate::in_flight::InFlight;
+use crate::startup_limit::StartupLimit;
 use crate::workflow_recorder::WorkflowRecorder;
 
 /// Configuration and dependencies of the executor.
@@ -58,6 +59,7 @@ pub struct Executor {
 pub(crate) struct Inner {
     pub(crate) options: ExecutorOptions,
     pub(crate) admission: Admission,
+    pub(crate) startups: StartupLimit,
     pub(crate) tasks: conclave_runtime::Tasks,
     /// The unfinished operations that hold no permit: those that an earlier manager process started, and those whose
     /// result is not in the database yet. A drain must wait for them too.
@@ -68,6 +70,7 @@ pub(crate) struct Inner {
     /// Broadcasts the IDs of executions whose status has changed.
     pub(crate) execution_changes: tokio::sync::broadcast::Sender<ExecutionId>,
     pub(crate) wake: Notify,
+    pub(crate) promotion_wake: Notify,
     /// The reports of killed managers that the supervisor has not read yet, with their times of arrival.
     pub(crate) manager_exits: Mutex<HashMap<String, std::time::Instant>>,
     pub(crate) plugins_update_wake: Notify,

@@ -11,6 +11,7 @@
 #![recursion_limit = "256"]
 
 mod admission;
+mod advised_commands;
 mod assumptions;
 mod availability;
 mod central;
@@ -21,6 +22,7 @@ mod create;
 mod data;
 mod dependencies;
 mod directory_lease;
+mod dry_run;
 mod error;
 mod events;
 mod failed_ends;
@@ -43,6 +45,7 @@ mod parameters;
 mod permissions;
 mod plugin_workflow;
 mod preview;
+mod promotion;
 mod protection;
 mod provider_retry;
 mod references;
@@ -52,8 +55,10 @@ mod ring;
 mod rows;
 mod run;
 mod schedules;
+mod startup_limit;
 mod step;
 mod supervisor;
+mod tenant_tasks;
 mod topology;
 mod update;
 mod workflow_recorder;

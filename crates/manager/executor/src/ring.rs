@@ -7,12 +7,13 @@ use hashring::HashRing;
 /// Number of virtual nodes per manager, which evens out the shares. `HashRing` has no virtual nodes built in.
 const VIRTUAL_NODES: u32 = 128;
 
-/// Returns whether manager `me` should claim an execution that it is not running.
+/// Returns whether manager `me` should claim an execution that it is not running. `ring` is that of the `live`
+/// managers.
 ///
 /// The execution may already name `me` as its owner, after a restart or after a claim whose response was lost. In that
 /// case `me` must claim it, because the other managers assume that it is running.
-pub(crate) fn should_claim(free: &ClaimableExecution, me: &str, live: &[String]) -> bool {
-    let assigned = Ring::of(live).owner_of(&free.id.0.as_u128());
+pub(crate) fn should_claim(free: &ClaimableExecution, me: &str, live: &[String], ring: &Ring<'_>) -> bool {
+    let assigned = ring.owner_of(&free.id.0.as_u128());
     free.owner.as_deref() == Some(me) || claimant(free.holder.as_deref(), assigned, live) == Some(me)
 }
 
@@ -49,12 +50,14 @@ mod tests {
         should_claim(
             &ClaimableExecution {
                 id,
+                tenant: "tenant".into(),
                 owner_epoch: 0,
                 owner: None,
                 holder: None,
             },
             me,
             live,
+            &Ring::of(live),
         )
     }
 
@@ -91,16 +94,21 @@ mod tests {
     #[test]
     fn manager_reclaims_execution_after_a_lost_claim_response() {
         let live: Vec<String> = (1..=3).map(|n| format!("node{n}")).collect();
+        let ring = Ring::of(&live);
         for n in 0..20u128 {
             let mut free = ClaimableExecution {
                 id: ExecutionId(Uuid::from_u128(n * 7919)),
+                tenant: "tenant".into(),
                 owner_epoch: 1,
                 owner: Some("node2".into()),
                 holder: None,
             };
-            assert!(should_claim(&free, "node2", &live));
+            assert!(should_claim(&free, "node2", &live, &ring));
             free.owner = Some("node4".into());
-            assert_eq!(live.iter().filter(|me| should_claim(&free, me, &live)).count(), 1);
+            assert_eq!(
+                live.iter().filter(|me| should_claim(&free, me, &live, &ring)).count(),
+                1
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Decides what to do with an occurrence that is due.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use crate::Timetable;
 
@@ -15,6 +15,9 @@ pub struct DueSchedule<'t> {
     /// The first occurrence that has not been handled yet.
     pub due: Timestamp,
     pub now: Timestamp,
+    /// The time since which the managers have been working on due schedules without an outage. A delay after this
+    /// time comes from their backlog, and does not make an occurrence late.
+    pub seen_at: Timestamp,
     /// Minutes by which an occurrence may be late.
     pub slip: i32,
     /// Whether the execution of an earlier occurrence is still running.
@@ -41,10 +44,15 @@ pub struct Decision {
     pub next: Option<Timestamp>,
 }
 
+/// Returns the longest time for which an outage may delay an occurrence of a schedule with this `slip`.
+pub(crate) fn max_delay(slip: i32) -> SignedDuration {
+    SignedDuration::from_secs(GRACE_PERIOD_SECS + 60 * i64::from(slip.max(0)))
+}
+
 /// Decides what to do with all occurrences up to now.
 pub fn decide(schedule: &DueSchedule<'_>) -> Decision {
-    let max_delay = GRACE_PERIOD_SECS + 60 * i64::from(schedule.slip.max(0));
-    let earliest = schedule.now.as_second().saturating_sub(max_delay);
+    let seen_at = schedule.seen_at.min(schedule.now);
+    let earliest = seen_at.as_second().saturating_sub(max_delay(schedule.slip).as_secs());
     let earliest = Timestamp::from_second(earliest).unwrap_or(Timestamp::MIN);
     let last = schedule
         .timetable

@@ -7,11 +7,13 @@
 
 mod decision;
 mod interval;
+mod postponements;
 mod rule;
 mod time;
 mod timetable;
 
 pub use decision::{Decision, DueAction, DueSchedule, decide};
+pub use postponements::Postponements;
 pub use rule::{Rule, RuleError};
 pub use time::parse_schedule_time;
 pub use timetable::Timetable;

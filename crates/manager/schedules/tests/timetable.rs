@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-use conclave_schedules::{DueAction, DueSchedule, Rule, RuleError, Timetable, decide};
+use conclave_schedules::{DueAction, DueSchedule, Postponements, Rule, RuleError, Timetable, decide};
 use jiff::Timestamp;
 use proptest::prelude::*;
 
@@ -167,7 +167,7 @@ proptest! {
             let earlier = now;
             now = later(now, pause);
             let Some(due) = next.filter(|due| *due <= now) else { continue };
-            let decision = decide(&DueSchedule { timetable: &table, due, now, slip, is_busy });
+            let decision = decide(&DueSchedule { timetable: &table, due, now, seen_at: now, slip, is_busy });
             let earliest = later(now, -60 - 60 * i64::from(slip));
             let may_start = table.after(earlier.max(later(earliest, -1))).take_while(|at| *at <= now).last();
             match decision.action {
@@ -183,4 +183,37 @@ proptest! {
             next = decision.next;
         }
     }
+}
+
+#[test]
+fn only_the_time_until_a_manager_saw_an_occurrence_makes_it_late() {
+    let table = Timetable::new(&repeated("1 day", None, &[]), start(), None).unwrap();
+    let action = |seen_after, slip| {
+        let schedule = DueSchedule {
+            timetable: &table,
+            due: start(),
+            now: later(start(), 7200),
+            seen_at: later(start(), seen_after),
+            slip,
+            is_busy: false,
+        };
+        decide(&schedule).action
+    };
+    assert_eq!(action(-600, 0), DueAction::Start(start()));
+    assert_eq!(action(60, 0), DueAction::Start(start()));
+    assert_eq!(action(61, 0), DueAction::TooLate);
+    assert_eq!(action(360, 5), DueAction::Start(start()));
+    assert_eq!(action(361, 5), DueAction::TooLate);
+}
+
+#[test]
+fn an_occurrence_is_postponed_for_a_minute_plus_its_slip_after_its_first_attempt() {
+    let mut postponements = Postponements::default();
+    assert!(postponements.postpone("early", start(), 1));
+    assert!(postponements.postpone("early", later(start(), 120), 1));
+    assert!(!postponements.postpone("early", later(start(), 121), 1));
+    assert!(postponements.postpone("late", later(start(), 3600), 0));
+    postponements.retain(|occurrence| *occurrence == "late");
+    assert!(postponements.postpone("early", later(start(), 3661), 0));
+    assert!(!postponements.postpone("late", later(start(), 3661), 0));
 }

@@ -22,6 +22,7 @@ mod deployments;
 mod directories;
 mod error;
 mod list;
+mod references;
 mod schema;
 mod secrets;
 mod snapshots;
@@ -60,15 +61,19 @@ pub use connection::probe::{ActiveExecution, Heartbeat, ProbeSession, ServerFact
 pub use connection::request_transaction;
 pub use connection::retry::{Transient, request_retry, retry_on_unavailable};
 pub use deployments::children::{COMPONENT_LABEL, ComponentChild, NodeInstances};
-pub use deployments::dependencies::{ComputedDependency, NewDependency};
+pub use deployments::dependencies::{ComputedDependency, DependencyWrite, NewDependency};
 pub use deployments::deployment_groups::{GroupChange, GroupMember, GroupMembers};
 pub use deployments::evaluation::{DeploymentInfo, InstanceRow, NodeRow, TenantUser};
+pub use deployments::given_values::{GivenRecord, GivenValues};
 pub use deployments::health_records::{Assessor, HealthAssessment, HealthChange, HealthRecord, StaleDeployments};
 pub use deployments::modifications::NewModification;
 pub use deployments::node_instances::InstancePatch;
+pub use deployments::on_demand::Disconnection;
 pub use deployments::protection::{PROTECTION_LABEL, Protections};
 pub use deployments::rollbacks::RollbackMarks;
-pub use deployments::updates::{NewUpdate, PlannedChanges, SideEffects, StoredUpdate, UpdateEnd, UpdateStart};
+pub use deployments::updates::{
+    NewUpdate, PlannedChanges, Rename, SideEffects, StoredUpdate, UpdateDetails, UpdateEnd, UpdateStart,
+};
 pub use deployments::{DeploymentChange, NewDeployment, NewInstance, NewNode};
 pub use directories::{
     DirectoryActivity, DirectoryCommit, DirectoryCounters, DirectoryHead, DirectoryLease, DirectoryMirror,
@@ -77,13 +82,14 @@ pub use directories::{
 pub use error::StoreError;
 pub use executions::execution_groups::{ExecutionGroupChange, GroupExecution, GroupProgress, NewExecutionGroup};
 pub use executions::execution_ownership::{
-    ClaimableExecution, ClaimedExecution, DeclaredWorkflow, DeploymentRows, FoldedNode, StoreNotification,
+    ClaimFilter, ClaimableExecution, ClaimedExecution, DeclaredWorkflow, DeploymentRows, FoldedNode, StoreNotification,
+    UnclaimedWork,
 };
 pub use executions::graphs::{InstanceChange, InstanceCheckResult, Progress, StoredGraph, StoredOperation, Transition};
 pub use executions::masked::Masked;
 pub use executions::plugin_graphs::{RecordedOperation, UnstoredOperationCounts};
 pub use executions::remote_tasks::{RemoteTask, TaskOffer};
-pub use executions::schedules::{Occurrence, ScheduleSpec, StoredSchedule};
+pub use executions::schedules::{BacklogEntry, DueOccurrence, Occurrence, ScheduleSpec, StoredSchedule};
 pub use executions::steps::{ExecutionEnd, NewGraph, StepCommit};
 pub use executions::worker_leases::{NewLease, TaskLease};
 pub use executions::{ExecutionRow, NewExecution};

@@ -1,5 +1,6 @@
 //! Executions, operations and their files while managers fail.
 
+mod backlogs;
 mod components;
 mod groups;
 mod hung_manager;

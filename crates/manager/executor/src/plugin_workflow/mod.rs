@@ -66,6 +66,7 @@ impl Run {
         let _registered = RecorderRegistration::new(self, &operations);
         let call = self.workflow_call(workflow, &parameters, is_resumed);
         let process = self.start_process(call, &process_tasks);
+        self.executor.inner.startups.finish(self.claim.id);
         let ended = self.supervise_process(process, &operations).await;
         if let Err(reason) = &ended {
             self.prepare_handover(reason);

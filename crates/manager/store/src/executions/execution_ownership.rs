@@ -117,12 +117,30 @@ const IS_UNINSTALLED: &str = "CASE
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClaimableExecution {
     pub id: ExecutionId,
+    pub tenant: TenantName,
     /// The epoch that a claim must specify.
     pub owner_epoch: i64,
     /// The last manager that claimed the execution, unless it was released since.
     pub owner: Option<String>,
     /// A node that has a lease on the deployment's directories.
     pub holder: Option<String>,
+}
+
+/// The active executions that a manager does not need to read.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ClaimFilter<'f> {
+    pub excluded_owners: &'f [String],
+    pub excluded_tenants: &'f [TenantName],
+    pub excluded_executions: &'f [ExecutionId],
+}
+
+/// The executions that need a manager.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnclaimedWork {
+    /// Oldest first.
+    pub claimable: Vec<ClaimableExecution>,
+    /// Whether any execution of any tenant is queued, or scheduled and due.
+    pub has_waiting: bool,
 }
 
 /// SQL for the blueprint that a deployment had before execution `e` started to update it.
@@ -166,41 +184,45 @@ impl Store {
         &self,
         excluded_owners: &[String],
     ) -> Result<Vec<ClaimableExecution>, StoreError> {
-        let (claimable, _) = self.read_claimable(excluded_owners).await?;
-        Ok(claimable)
+        let filter = ClaimFilter {
+            excluded_owners,
+            ..ClaimFilter::default()
+        };
+        Ok(self.executions_unclaimed(filter).await?.claimable)
     }
 
-    /// Like [`Self::executions_claimable`], but first promotes the waiting executions that may start.
-    pub async fn executions_to_claim(&self, excluded_owners: &[String]) -> Result<Vec<ClaimableExecution>, StoreError> {
-        let (claimable, has_waiting) = self.read_claimable(excluded_owners).await?;
-        if !has_waiting {
-            return Ok(claimable);
-        }
-        self.executions_promote().await?;
-        self.executions_claimable(excluded_owners).await
-    }
-
-    /// Also returns whether any execution is queued, or scheduled and due.
-    async fn read_claimable(&self, excluded_owners: &[String]) -> Result<(Vec<ClaimableExecution>, bool), StoreError> {
+    /// Like [`Self::executions_claimable`], with a narrower filter. It also reports the need for a promotion.
+    pub async fn executions_unclaimed(&self, filter: ClaimFilter<'_>) -> Result<UnclaimedWork, StoreError> {
         let client = self.client().await?;
+        // The list of executions can be long, and PostgreSQL hashes it only in a subquery.
         let sql = format!(
-            "SELECT e.id, e.owner_epoch, e.owner, queue.has_waiting,
+            "SELECT e.id, e.tenant_name AS tenant, e.owner_epoch, e.owner, queue.has_waiting,
                 (SELECT min(node) FROM directories.leases WHERE deployment = e.deployment_row_id) AS holder
             FROM (SELECT EXISTS (SELECT FROM executions
                 WHERE status = 'queued' OR (status = 'scheduled' AND scheduled_for <= now())) AS has_waiting) queue
             LEFT JOIN executions e
                 ON {IS_ACTIVE} AND NOT e.is_system_workflow AND (e.owner IS NULL OR NOT e.owner = ANY($1))
+                AND e.tenant_name <> ALL($2) AND e.id NOT IN (SELECT unnest($3::uuid[]))
                 AND NOT EXISTS (SELECT FROM restoration) AND e.id NOT IN {HELD_EXECUTIONS} ORDER BY e.created_at"
         );
-        let mut rows = client.read(&sql, &[&excluded_owners]).await?;
+        let excluded_ids: Vec<uuid::Uuid> = filter.excluded_executions.iter().map(|id| id.0).collect();
+        let mut rows = client
+            .read(
+                &sql,
+                &[&filter.excluded_owners, &filter.excluded_tenants, &excluded_ids],
+            )
+            .await?;
         let has_waiting = rows.first().is_some_and(|row| row.get("has_waiting"));
         rows.retain(|row| row.get::<_, Option<i64>>("owner_epoch").is_some());
         let claimable = |row: tokio_postgres::Row| {
             from_row! { row => ClaimableExecution,
-                owner_epoch, owner, holder, id: ExecutionId(row.get("id"))
+                tenant, owner_epoch, owner, holder, id: ExecutionId(row.get("id"))
             }
         };
-        Ok((rows.into_iter().map(claimable).collect(), has_waiting))
+        Ok(UnclaimedWork {
+            claimable: rows.into_iter().map(claimable).collect(),
+            has_waiting,
+        })
     }
 
     /// Makes `owner` the owner of an execution, if its epoch is still `expected_epoch`. Returns `None` if another
@@ -446,6 +468,7 @@ impl Store {
         let has_group = lock_execution_group(&transaction, claim.id).await?;
         fence(&transaction, claim).await?;
         insert_events(&transaction, events).await?;
+        let error = error.map(|error| error.as_str());
         end_execution(&transaction, claim.id, to, error, has_group).await?;
         transaction.commit().await
     }
@@ -506,10 +529,9 @@ pub(crate) async fn end_execution(
     transaction: &Transaction<'_>,
     id: ExecutionId,
     to: ExecutionStatus,
-    error: Option<&Masked<String>>,
+    error: Option<&str>,
     has_group: bool,
 ) -> Result<(), StoreError> {
-    let error = error.map(|error| error.as_str());
     // If the execution succeeded, skipped operations no longer count toward the total.
     // Clients divide by the total, so a workflow that ran no operation of a plugin reports its other tasks.
     let sql = "UPDATE executions SET status = $2, error = $3, ended_at = now(), owner = NULL,

@@ -15,8 +15,10 @@ use crate::executions::{insert_execution, status};
 use crate::users::authority::Bookkeeping;
 use crate::{NewExecution, Store, StoreError, WritableResource};
 
-/// Maximum number of due schedules that are fetched per query.
-const DUE_BATCH_SIZE: i64 = 100;
+/// SQL condition: the row `b` of `health.schedule_backlog` has had no outage since its last poll. A shorter gap cannot
+/// make an occurrence late, because each may start a minute late. A time far ahead comes from a wrong clock.
+const HAS_NO_OUTAGE: &str = "b.polled_at BETWEEN now() - interval '1 minute' AND now() + interval '1 minute'";
+const NO_MAINTENANCE: &str = "NOT EXISTS (SELECT FROM maintenance)";
 /// The start of the error of a schedule whose occurrence stays due.
 const POSTPONED: &str = "postponed: ";
 
@@ -62,6 +64,26 @@ pub struct StoredSchedule {
     pub latest: Option<ExecutionStatus>,
 }
 
+/// A schedule that was due when a manager polled. Another manager may have handled it since.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct BacklogEntry {
+    row_id: i64,
+    due: Timestamp,
+    pub tenant: TenantName,
+    pub deployment: DeploymentId,
+    /// Schedule ID, unique within the deployment.
+    pub schedule: String,
+}
+
+/// A schedule that is due now. The times are the database's, because the managers' clocks may differ from it.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DueOccurrence {
+    pub schedule: StoredSchedule,
+    pub now: Timestamp,
+    /// The time since which the managers have polled the due schedules without an outage.
+    pub seen_at: Timestamp,
+}
+
 /// The outcome of a due occurrence.
 #[derive(Debug, Clone, Copy)]
 pub enum Occurrence<'e> {
@@ -71,13 +93,13 @@ pub enum Occurrence<'e> {
     Missed(&'e str),
 }
 
-const SELECT_SCHEDULES: &str = "SELECT s.row_id, s.version, s.id, d.id AS deployment, d.tenant_name AS tenant,
+const SCHEDULE_COLUMNS: &str = "s.row_id, s.version, s.id, d.id AS deployment, d.tenant_name AS tenant,
         u.username AS user, s.created_by AS creator, s.workflow_id AS workflow, s.parameters,
         s.execution_arguments AS arguments, s.since, s.until, s.rule,
         s.slip, s.stop_on_fail, s.enabled, s.next_occurrence AS next,
         (SELECT e.status FROM executions e WHERE e.schedule_row_id = s.row_id
-            ORDER BY e.occurrence DESC LIMIT 1) AS latest, now()
-    FROM execution_schedules s JOIN deployments d ON d.row_id = s.deployment_row_id
+            ORDER BY e.occurrence DESC LIMIT 1) AS latest, now()";
+const SCHEDULE_TABLES: &str = "execution_schedules s JOIN deployments d ON d.row_id = s.deployment_row_id
     JOIN users u ON u.id = s.created_by";
 
 fn schedule_from_row(row: &Row) -> Result<StoredSchedule, StoreError> {
@@ -128,7 +150,9 @@ impl Store {
         id: &ScheduleId,
     ) -> Result<StoredSchedule, StoreError> {
         let client = self.client().await?;
-        let sql = format!("{SELECT_SCHEDULES} WHERE d.tenant_name = $1 AND d.id = $2 AND s.id = $3");
+        let sql = format!(
+            "SELECT {SCHEDULE_COLUMNS} FROM {SCHEDULE_TABLES} WHERE d.tenant_name = $1 AND d.id = $2 AND s.id = $3"
+        );
         let row = client.read_opt(&sql, &[&tenant, &deployment, &id]).await?;
         schedule_from_row(&row.ok_or_else(|| schedule_not_found(id))?)
     }
@@ -187,26 +211,56 @@ impl Store {
         }
     }
 
-    /// Returns the schedules that have a due occurrence. Each comes with the database's current time, because the
-    /// managers' clocks may differ from it.
-    pub async fn schedules_due(&self) -> Result<Vec<(StoredSchedule, Timestamp)>, StoreError> {
-        let client = self.client().await?;
-        let sql = format!(
-            "{SELECT_SCHEDULES} WHERE s.enabled AND s.next_occurrence <= now() AND NOT EXISTS (SELECT FROM maintenance)
-                AND {NO_HOLD}
-            ORDER BY starts_with(s.latest_error, '{POSTPONED}') IS TRUE, s.next_occurrence LIMIT {DUE_BATCH_SIZE}"
+    /// Records that a manager is available for the due schedules, and lists those that do not belong to the
+    /// `excluded` tenants, oldest first. Maintenance mode and a hold list nothing, and so count as an outage.
+    ///
+    /// Schedules with the same time have a random order, so that several managers rarely work on the same one.
+    pub async fn schedules_poll(&self, excluded: &[TenantName]) -> Result<Vec<BacklogEntry>, StoreError> {
+        let client = self.writer(&Bookkeeping).await?;
+        // `seen_at` follows the oldest due schedule, so an old occurrence that a snapshot brings back is still late.
+        let record = format!(
+            "UPDATE health.schedule_backlog b SET polled_at = now(),
+                seen_at = CASE WHEN {HAS_NO_OUTAGE} THEN greatest(b.seen_at, oldest.due) ELSE now() END
+            FROM (SELECT min(next_occurrence) AS due FROM execution_schedules WHERE enabled) oldest
+            WHERE oldest.due <= now() AND {NO_MAINTENANCE} AND {NO_HOLD}"
         );
-        let rows = client.read(&sql, &[]).await?;
-        rows.iter()
-            .map(|row| Ok((schedule_from_row(row)?, row.get("now"))))
-            .collect()
+        if client.write(&record, &[]).await? == 0 {
+            return Ok(Vec::new());
+        }
+        let list = format!(
+            "SELECT s.row_id, s.next_occurrence AS due, d.tenant_name AS tenant, d.id AS deployment, s.id AS schedule
+            FROM execution_schedules s JOIN deployments d ON d.row_id = s.deployment_row_id
+            WHERE s.enabled AND s.next_occurrence <= now() AND d.tenant_name <> ALL($1)
+            ORDER BY starts_with(s.latest_error, '{POSTPONED}') IS TRUE, s.next_occurrence, random()"
+        );
+        let rows = client.read(&list, &[&excluded]).await?;
+        let entry = |row: &Row| from_row! { row => BacklogEntry, row_id, due, tenant, deployment, schedule };
+        Ok(rows.iter().map(entry).collect())
+    }
+
+    /// Returns the current state of a listed schedule, unless it is no longer due. After an outage, it returns `None`
+    /// until the next poll has recorded the outage's end.
+    pub async fn schedule_get_due(&self, entry: &BacklogEntry) -> Result<Option<DueOccurrence>, StoreError> {
+        let sql = format!(
+            "SELECT {SCHEDULE_COLUMNS}, b.seen_at FROM {SCHEDULE_TABLES}, health.schedule_backlog b
+            WHERE s.row_id = $1 AND s.enabled AND s.next_occurrence <= now()
+                AND {HAS_NO_OUTAGE} AND {NO_MAINTENANCE} AND {NO_HOLD}"
+        );
+        let Some(row) = self.client().await?.read_opt(&sql, &[&entry.row_id]).await? else {
+            return Ok(None);
+        };
+        let schedule = schedule_from_row(&row)?;
+        Ok(Some(
+            from_row! { row => DueOccurrence, now, seen_at, schedule: schedule },
+        ))
     }
 
     /// Returns the enabled schedules that have no occurrence in the next minute but may have one later, each with the
     /// database's current time.
     pub async fn schedules_waiting(&self) -> Result<Vec<(StoredSchedule, Timestamp)>, StoreError> {
         let sql = format!(
-            "{SELECT_SCHEDULES} WHERE s.enabled AND (s.next_occurrence <= now() + interval '1 minute') IS NOT TRUE
+            "SELECT {SCHEDULE_COLUMNS} FROM {SCHEDULE_TABLES}
+            WHERE s.enabled AND (s.next_occurrence <= now() + interval '1 minute') IS NOT TRUE
                 AND (s.until <= now()) IS NOT TRUE"
         );
         let rows = self.client().await?.read(&sql, &[]).await?;

@@ -79,6 +79,7 @@ pub const TABLES: &[Table] = &[
     // Triggers count the events that a restore writes.
     cluster_data("event_counts", Bound::Parent),
     user_data("events", Bound::Parent),
+    user_data("execution_admissions", Bound::Parent),
     user_data("execution_groups", Bound::Retention),
     user_data("execution_schedules", Bound::Objects)
         .repaired(&["next_occurrence"])
@@ -89,6 +90,7 @@ pub const TABLES: &[Table] = &[
         .repaired(&["created_at", "ended_at", "occurrence", "started_at", "resumed_at"])
         .tolerated(&["scheduled_for"]),
     user_data("external_identities", Bound::Objects).repaired(&["last_login_at", "valid_until"]),
+    user_data("given_values", Bound::Objects),
     cluster_data("identity_providers", Bound::Objects),
     cluster_data("installation", Bound::Fixed),
     user_data("inter_deployment_dependencies", Bound::Objects),
@@ -152,6 +154,7 @@ pub const TABLES: &[Table] = &[
     cluster_data("health.host_changes", Bound::Pruned),
     cluster_data("health.policy_errors", Bound::Objects),
     cluster_data("health.probes", Bound::Fixed),
+    cluster_data("health.schedule_backlog", Bound::Fixed).tolerated(&["seen_at", "polled_at"]),
     cluster_data("health.stale_marks", Bound::Pruned),
     cluster_data("health.summaries", Bound::Objects).tolerated(&["execution_key"]),
     cluster_data("health.summary_counts", Bound::Objects),

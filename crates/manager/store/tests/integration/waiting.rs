@@ -92,7 +92,8 @@ async fn occurrence_starts_once_with_concurrent_managers() {
         .await
         .unwrap();
     let second: Timestamp = "2026-01-02T08:00:00Z".parse().unwrap();
-    let (due, _now) = store.schedules_due().await.unwrap().remove(0);
+    let entry = store.schedules_poll(&[]).await.unwrap().remove(0);
+    let due = store.schedule_get_due(&entry).await.unwrap().unwrap().schedule;
     let managers = (0..MANAGERS).map(|_| async {
         let execution = execution("d0");
         let occurrence = Occurrence::Started(first, &execution);
@@ -231,4 +232,24 @@ async fn group_concurrency_limit_holds_under_concurrent_changes() {
         .unwrap();
     // A group starts its executions in the alphabetical order of their deployments.
     assert_eq!(good["deployment_ids"], json!(["d0", "d1", "d10"]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_promotion_takes_a_part_of_a_large_backlog_and_the_work_of_other_tenants() {
+    let (server, store) = database_with_deployments(251).await;
+    let options = server.connection_string();
+    let (client, connection) = tokio_postgres::connect(&options, tokio_postgres::NoTls).await.unwrap();
+    Tasks::new("test").spawn("connection", connection);
+    let backlog = "INSERT INTO tenants (name) VALUES ('small');
+        UPDATE deployments SET tenant_name = 'small' WHERE id = 'd250';
+        INSERT INTO executions (id, tenant_name, deployment_row_id, workflow_id, status, created_by, scheduled_for)
+        SELECT gen_random_uuid(), tenant_name, row_id, 'install', 'scheduled', 0,
+            now() - interval '1 hour' + row_id * interval '1 s' FROM deployments";
+    client.batch_execute(backlog).await.unwrap();
+    for expected in [(200, 1), (250, 1)] {
+        store.executions_promote().await.unwrap();
+        let pending = store.executions_claimable(&[]).await.unwrap();
+        let of_tenant = |name: &str| pending.iter().filter(|execution| execution.tenant == name).count();
+        assert_eq!((of_tenant(TENANT), of_tenant("small")), expected);
+    }
 }

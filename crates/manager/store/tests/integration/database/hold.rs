@@ -93,7 +93,7 @@ async fn startable(store: &Store) -> BTreeSet<&'static str> {
             "plugin update",
             !store.plugins_updates_active().await.unwrap().is_empty(),
         ),
-        ("schedule", !store.schedules_due().await.unwrap().is_empty()),
+        ("schedule", !store.schedules_poll(&[]).await.unwrap().is_empty()),
         (
             "warning about stuck executions",
             !probe.active_executions().await.unwrap().is_empty(),
@@ -155,7 +155,7 @@ async fn held_executions_are_released_and_cancelled_one_by_one() {
     assert_eq!(Vec::from_iter(claimable.iter().map(|execution| execution.id)), [due]);
     store.held_schedules_disable(&proofs::cluster()).await.unwrap();
     store.hold_end().await.unwrap();
-    assert!(store.schedules_due().await.unwrap().is_empty());
+    assert!(store.schedules_poll(&[]).await.unwrap().is_empty());
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Tests the store against a real PostgreSQL server.
 
+mod admission;
 mod agents;
 mod ancestry;
 mod catalog;
@@ -11,8 +12,10 @@ mod leases;
 mod outdated_updates;
 mod plugins;
 mod policies;
+mod references;
 mod retention;
 mod safeguards;
+mod schedule_backlog;
 mod schema;
 mod stale_health;
 mod steps;
@@ -226,6 +229,7 @@ async fn deposed_owner_cannot_write() {
     let claimable = |owner_epoch, owner: Option<&str>| ClaimableExecution {
         holder: None,
         id,
+        tenant: TENANT.into(),
         owner_epoch,
         owner: owner.map(str::to_owned),
     };
@@ -412,6 +416,7 @@ async fn deployment_update_finishes_or_rolls_back() {
             plan: json!({"nodes": []}),
             steps: json!([]),
             node_instances: json!({}),
+            old_given_inputs: json!({}),
         },
         difference: json!({"added": ["c_abc123"]}),
         installed_values: json!({}),
