@@ -344,6 +344,22 @@ fn refresh_replaces_instance_with_stored_state() {
 }
 
 #[test]
+fn a_script_sees_the_changes_of_others_after_a_merged_write() {
+    let mut ctx = on_node();
+    request(&mut ctx, json!(["instance", "runtime-properties", "a.mine", 2]));
+    let mut current = end("web").instance;
+    current.version = 9;
+    current.runtime_properties["a"]["theirs"] = json!(3);
+    let outdated = ctx.dirty().remove(0);
+    let merged = ctx.rebase(&outdated, current).unwrap();
+    assert_eq!(merged.version, 9);
+    ctx.mark_written(merged, 10);
+    assert!(ctx.dirty().is_empty());
+    let seen = request(&mut ctx, json!(["instance", "runtime-properties", "a"]));
+    assert_eq!(seen, result(json!({"b": 1, "mine": 2, "theirs": 3})));
+}
+
+#[test]
 fn runtime_properties_cannot_grow_without_a_limit() {
     let mut model = on_node();
     let large = "x".repeat(30 << 20);

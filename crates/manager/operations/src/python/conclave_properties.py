@@ -112,7 +112,8 @@ def recover_rejected_updates(context_class: Any) -> None:
     def update(self: Any, on_conflict: Any = None) -> None:
         # An operation with its own handler relies on seeing every concurrent change.
         if on_conflict is not None:
-            return store(self, on_conflict)
+            store(self, on_conflict)
+            return
         dropped_keys, reason = [], None
         while True:
             try:
