@@ -7,11 +7,13 @@ use std::sync::{Arc, OnceLock};
 use conclave_archive::{ArchiveKind, Limits, single_dir, unpack};
 use conclave_blueprint::Plan;
 use conclave_filesync::{FileSync, FileSyncError};
+use conclave_model::stored::{self, PlanPlugins};
 use conclave_model::{BlueprintId, TenantName};
 use conclave_runtime::isolation::{self, JobFailed, Response};
-use conclave_store::TenantUser;
+use conclave_store::{PluginRow, TenantUser};
 use serde_json::Value;
 use unicode_normalization::UnicodeNormalization;
+use uuid::Uuid;
 
 use crate::isolated::in_parser_slot;
 use crate::parse_job::{BlueprintSource, ImportQuery, ParseJob, invalid_blueprint};
@@ -30,9 +32,34 @@ pub(crate) enum ParsePurpose {
     Preview,
 }
 
+pub(crate) struct ParsedBlueprint {
+    pub(crate) plan: Value,
+    /// The uploaded plugins that the plan names. The transaction that stores the plan must lock them.
+    pub(crate) plugins: Vec<Uuid>,
+}
+
+impl ParsedBlueprint {
+    fn new(plan: Value, importable: &[PluginRow]) -> Self {
+        let declared = stored::read::<PlanPlugins>(&plan).into_all();
+        let mut plugins = Vec::new();
+        for PluginRow { id, package, .. } in importable {
+            let mut versions = declared.iter().filter(|plugin| plugin.package_name == package.name);
+            if versions.any(|plugin| plugin.package_version == package.version) {
+                plugins.push(*id);
+            }
+        }
+        Self { plan, plugins }
+    }
+}
+
 impl Session {
     /// Returns the plan of the blueprint in `root`. The files that it imports by URL are added to that directory.
-    pub(crate) async fn parse_directory(&self, root: &Path, main: &str, purpose: ParsePurpose) -> Result<Value> {
+    pub(crate) async fn parse_directory(
+        &self,
+        root: &Path,
+        main: &str,
+        purpose: ParsePurpose,
+    ) -> Result<ParsedBlueprint> {
         let reader = self.reader()?;
         let mut plugins = MissingPlugins::default();
         let urls = MissingUrls::default();
@@ -72,7 +99,7 @@ impl Services {
         reader: &TenantUser,
         id: &str,
         constraints: HashMap<String, String>,
-    ) -> Result<Value> {
+    ) -> Result<ParsedBlueprint> {
         // The upload directory stays empty, because all of the blueprint's files are in the replicated tree.
         let empty_dir = self.create_work_dir()?;
         let source = BlueprintSource::Stored {
@@ -97,14 +124,14 @@ impl Services {
         source: BlueprintSource,
         missing_plugins: MissingPlugins,
         missing_urls: MissingUrls,
-    ) -> Result<Result<Value>> {
+    ) -> Result<Result<ParsedBlueprint>> {
         let plugins = self.store.plugins_importable(reader).await?;
         let job = ParseJob {
             root: root.to_owned(),
             source,
             tenant: reader.tenant.clone(),
             blueprints: self.store.blueprints_importable(reader).await?,
-            plugins: plugins.into_iter().map(Into::into).collect(),
+            plugins: plugins.iter().cloned().map(Into::into).collect(),
         };
         let files = self.files.clone();
         let runtime = tokio::runtime::Handle::current();
@@ -133,10 +160,11 @@ impl Services {
         if let Some(message) = read_failure.get() {
             return Err(Error::unavailable(message.clone()));
         }
-        parsed.map_err(|failure| match failure {
+        let plan = parsed.map_err(|failure| match failure {
             JobFailed::Process(_) => Error::unavailable(format!("failed to parse the blueprint: {failure}")),
             _ => invalid_blueprint(format!("it cannot be parsed: {failure}"), None),
-        })
+        })?;
+        Ok(plan.map(|plan| ParsedBlueprint::new(plan, &plugins)))
     }
 }
 

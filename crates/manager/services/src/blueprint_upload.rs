@@ -13,7 +13,7 @@ use conclave_types::ExecutionId;
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::blueprint_parser::{INVALID_PREFIX, ParsePurpose, unpack_blueprint};
+use crate::blueprint_parser::{INVALID_PREFIX, ParsePurpose, ParsedBlueprint, unpack_blueprint};
 use crate::labels::Labels;
 use crate::staging::{StagedFiles, already_exists_error};
 use crate::{Error, Result, Session, on_blocking_pool};
@@ -25,6 +25,8 @@ struct Unpacked {
     root: PathBuf,
     /// The temporary directory that contains `root`.
     work_dir: TempWorkDir,
+    /// The uploaded plugins that the blueprint uses.
+    plugins: Vec<Uuid>,
 }
 
 impl Session {
@@ -84,7 +86,13 @@ impl Session {
         archive: &Path,
     ) -> Result<Blueprint> {
         let (new, unpacked) = self.parse_upload(id, options, archive).await?;
-        let Some(Unpacked { kind, root, work_dir }) = unpacked else {
+        let Some(Unpacked {
+            kind,
+            root,
+            work_dir,
+            plugins,
+        }) = unpacked
+        else {
             self.store.blueprint_create(&new).await?;
             return self.read(id).await;
         };
@@ -102,6 +110,7 @@ impl Session {
         let store = self.store.clone();
         let digest = staged.archive_digest(&self.files);
         let create = async move {
+            store.plugins_lock(&new.tenant, &plugins).await?;
             store.blueprint_create(&new).await?;
             if let Some(digest) = digest {
                 store.blueprint_digest_set(&new.tenant, &new.id, &digest).await?;
@@ -146,11 +155,20 @@ impl Session {
         let dir = work_dir.path().join("unpacked");
         let (kind, root) = unpack_blueprint(&reader.tenant, archive, dir).await?;
         let parsed = Box::pin(self.parse_directory(&root, &main_file_name, ParsePurpose::Upload)).await;
-        let metadata: PlanMetadata = parsed.as_ref().map(stored::read).unwrap_or_default();
+        let metadata: PlanMetadata = parsed
+            .as_ref()
+            .map(|parsed| stored::read(&parsed.plan))
+            .unwrap_or_default();
         let (plan, unpacked) = match parsed {
-            Ok(plan) => {
+            Ok(ParsedBlueprint { plan, plugins }) => {
                 labels = labels.with_declared(&metadata.blueprint_labels)?;
-                (Ok(plan), Some(Unpacked { kind, root, work_dir }))
+                let unpacked = Unpacked {
+                    kind,
+                    root,
+                    work_dir,
+                    plugins,
+                };
+                (Ok(plan), Some(unpacked))
             }
             Err(error) if options.async_upload && error.code == ErrorCode::InvalidBlueprint => (
                 Err(error.message.trim_start_matches(INVALID_PREFIX).replace('\0', "<NUL>")),

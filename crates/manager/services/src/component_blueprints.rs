@@ -187,7 +187,9 @@ impl Session {
             Source::Path(entry) => unpack_into(self.tenant()?, entry.root.clone(), work_dir).await?,
         };
         Ok(ChildBlueprint {
-            plan: Box::pin(self.parse_directory(&directory.root, &main, ParsePurpose::Preview)).await?,
+            plan: Box::pin(self.parse_directory(&directory.root, &main, ParsePurpose::Preview))
+                .await?
+                .plan,
             files: BlueprintFiles {
                 id: None,
                 unpacked: OnceCell::from(Some(directory)),

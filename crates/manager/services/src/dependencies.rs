@@ -4,7 +4,7 @@ use conclave_model::{
     CreateDependencies, CreateDependency, CreatedDependency, DeleteDependency, Dependency, DependencyId, DeploymentId,
     List, ReplaceDependencies,
 };
-use conclave_store::{NewDependency, WritableResource};
+use conclave_store::{DependencyWrite, NewDependency, WritableResource};
 use serde_json::{Value, json};
 
 use crate::{Error, Result, Session};
@@ -13,22 +13,19 @@ impl Session {
     pub async fn dependency_create(&self, request: CreateDependency) -> Result<Dependency> {
         let source = request.source_deployment.clone();
         let new = new_dependency(request)?;
-        if let (Some(target), None, None, None) = (
-            &new.target,
-            &new.target_function,
-            &new.external_source,
-            &new.external_target,
-        ) {
-            // The target must exist now. Later it may be deleted and recreated.
-            self.store.deployment_info_get_visible(&self.reader()?, target).await?;
-        }
-        let id = self.store_dependencies(source, &[new], false).await?.items.remove(0).id;
+        let is_plain = new.target_function.is_none() && new.external_source.is_none();
+        let write = match is_plain {
+            true => DependencyWrite::AddToExistingTargets,
+            false => DependencyWrite::Add,
+        };
+        let id = self.store_dependencies(source, &[new], write).await?.items.remove(0).id;
         self.get(id).await
     }
 
     pub async fn dependencies_create(&self, request: CreateDependencies) -> Result<List<CreatedDependency>> {
         let new = new_dependencies(request.inter_deployment_dependencies)?;
-        self.store_dependencies(request.source_deployment_id, &new, false).await
+        self.store_dependencies(request.source_deployment_id, &new, DependencyWrite::Add)
+            .await
     }
 
     pub async fn dependencies_replace(
@@ -37,14 +34,15 @@ impl Session {
         request: ReplaceDependencies,
     ) -> Result<List<CreatedDependency>> {
         let new = new_dependencies(request.inter_deployment_dependencies)?;
-        self.store_dependencies(Some(source), &new, true).await
+        self.store_dependencies(Some(source), &new, DependencyWrite::Replace)
+            .await
     }
 
     async fn store_dependencies(
         &self,
         source: Option<DeploymentId>,
         new: &[NewDependency],
-        replace: bool,
+        write: DependencyWrite,
     ) -> Result<List<CreatedDependency>> {
         // An external source is a deployment of another manager.
         let is_external = new.first().is_some_and(|first| first.external_source.is_some());
@@ -61,7 +59,7 @@ impl Session {
         }
         let ids = self
             .store
-            .dependencies_create(&self.writable_tenant()?, source.as_ref(), new, replace)
+            .dependencies_create(&self.writable_tenant()?, source.as_ref(), new, write)
             .await?;
         Ok(List::complete(
             ids.into_iter()

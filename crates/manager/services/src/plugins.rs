@@ -50,34 +50,13 @@ impl Session {
         self.get(id).await
     }
 
-    /// Rejects the deletion of a plugin that blueprints or deployments use. A manager that has no environment for it
-    /// yet could not run their operations.
-    async fn reject_if_used(&self, plugin: &PluginRow) -> Result<()> {
-        let blueprints = self.store.plugin_blueprints(plugin, self.username()).await?;
-        let users = if blueprints.is_empty() {
-            let counts = self.store.plugin_deployment_counts(plugin).await?;
-            if counts.is_empty() {
-                return Ok(());
-            }
-            let counts = counts
-                .iter()
-                .map(|(tenant, count)| format!("{count} in tenant {tenant}"));
-            format!("deployments: {}", Vec::from_iter(counts).join(", "))
-        } else {
-            format!("blueprints: {}", blueprints.join(", "))
-        };
-        let id = plugin.id;
-        let message =
-            format!("Plugin \"{id}\" is currently in use in {users}. You can \"force\" plugin removal if needed.");
-        Err(Error::new(ErrorCode::PluginInUse, message))
-    }
-
     pub async fn plugin_delete(&self, id: PluginId, options: Force) -> Result<Plugin> {
         let target = self.modifiable(&id).await?;
         let row = self.plugin_row(id).await?;
         let plugin: Plugin = self.get(id).await?;
-        if !options.force {
-            self.reject_if_used(&row).await?;
+        match self.store.plugin_delete(&target, options.force).await {
+            Err(StoreError::InUse(message)) => return Err(Error::new(ErrorCode::PluginInUse, message)),
+            deleted => deleted?,
         }
         // Managers detect the deletion automatically, but agents must be told.
         for name in plugin
@@ -89,7 +68,6 @@ impl Session {
                 self.agent_manager.queue_plugin_change(agent, row.clone(), false)?;
             }
         }
-        self.store.plugin_delete(&target).await?;
         self.remove_files_on_commit(ResourceWithFiles::Plugin { id: id.0 })
             .await?;
         Ok(plugin)

@@ -9,6 +9,7 @@ use conclave_store::{BlueprintDeployment, NewPluginsUpdate, Resource, WorkKind, 
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use crate::blueprint_parser::ParsedBlueprint;
 use crate::{Error, Result, Session};
 
 /// The deployments that a global blueprint has outside its own tenant.
@@ -103,7 +104,7 @@ impl Session {
         let constraints = current
             .iter()
             .filter_map(|(package, version)| Some((package.clone(), constraint(&request, package, version)?)));
-        let plan = self
+        let ParsedBlueprint { plan, plugins } = self
             .plan_with_versions(&reader, &blueprint, constraints.collect())
             .await?;
         let versions = packages(&plan);
@@ -148,6 +149,7 @@ impl Session {
         let event = |kind: &str, message: String| self.executor.plugins_event(new.execution, kind, message);
         let mut events = vec![event("workflow_started", text.into())];
         events.extend(others.skipped.into_iter().map(|text| event("workflow_stage", text)));
+        self.store.plugins_lock(&new.tenant, &plugins).await?;
         self.store.plugins_update_create(&new, &events).await?;
         let executor = self.executor.clone();
         let store = self.store.clone();
@@ -180,10 +182,7 @@ fn constraint(request: &StartPluginsUpdate, package: &str, version: &str) -> Opt
 
 /// Returns the plugin packages in a plan, with their versions.
 fn packages(plan: &Value) -> HashMap<String, String> {
-    let plan: PlanPlugins = stored::read(plan);
-    let mut plugins = plan.deployment_plugins_to_install;
-    plugins.extend(plan.workflow_plugins_to_install);
-    plugins.extend(plan.host_agent_plugins_to_install);
+    let mut plugins = stored::read::<PlanPlugins>(plan).into_all();
     plugins.retain(|plugin| !plugin.package_name.is_empty() && !plugin.package_version.is_empty());
     plugins
         .into_iter()

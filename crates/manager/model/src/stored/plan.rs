@@ -125,6 +125,16 @@ pub struct PlanPlugins {
     pub host_agent_plugins_to_install: Vec<DeclaredPlugin>,
 }
 
+impl PlanPlugins {
+    #[must_use]
+    pub fn into_all(self) -> Vec<DeclaredPlugin> {
+        let mut plugins = self.deployment_plugins_to_install;
+        plugins.extend(self.workflow_plugins_to_install);
+        plugins.extend(self.host_agent_plugins_to_install);
+        plugins
+    }
+}
+
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub struct DeclaredPlugin {

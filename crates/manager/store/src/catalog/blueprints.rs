@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use crate::connection::Transaction;
 use crate::executions::events::{insert_events, insert_system_execution};
+use crate::references::{lock_blueprints, unfinished_updates_sql};
 use crate::users::access::id_if_visible;
 use crate::users::access::{reserve_id, row_visible_condition, widen_visibility};
 use crate::{JsonText, Resource, Store, StoreError, TenantUser, Visibility, WritableResource, WritableTenant};
@@ -51,6 +52,16 @@ pub struct BlueprintChange {
     pub creator: Option<i32>,
     /// New visibility, which must not be narrower than the current one.
     pub visibility: Option<Visibility>,
+}
+
+impl NewBlueprint {
+    fn imported_blueprints(&self) -> Vec<&str> {
+        let imported = self
+            .plan
+            .iter()
+            .filter_map(|plan| plan["imported_blueprints"].as_array());
+        imported.flatten().filter_map(Value::as_str).collect()
+    }
 }
 
 /// Stores the finished execution of an upload or a validation, with the event that clients wait for.
@@ -181,7 +192,7 @@ impl Store {
     /// Atomically stores a blueprint in state `uploaded` and the finished execution that represents its upload.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] if the ID is taken.
+    /// [`StoreError::Conflict`] if the ID is taken; [`StoreError::NotFound`] if an imported blueprint has been deleted.
     pub async fn blueprint_create(&self, new: &NewBlueprint) -> Result<(), StoreError> {
         let mut client = self.writer(&new.tenant).await?;
         let transaction = client.transaction().await?;
@@ -193,6 +204,7 @@ impl Store {
             new.visibility,
         )
         .await?;
+        lock_blueprints(&transaction, new.tenant.name(), &new.imported_blueprints()).await?;
         let replace = "DELETE FROM blueprints WHERE tenant_name = $1 AND id = $2 AND state = 'invalid'";
         transaction.write(replace, &[new.tenant.name(), &new.id]).await?;
         insert_upload_execution(&transaction, new).await?;
@@ -329,7 +341,8 @@ impl Store {
         }
     }
 
-    /// Deletes a blueprint that has no deployments. With `force`, it is deleted even if other blueprints import it.
+    /// Deletes a blueprint that no deployment has or is being updated to. With `force`, it is deleted even if other
+    /// blueprints import it.
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the blueprint does not exist; [`StoreError::InUse`], listing its deployments;
@@ -354,7 +367,10 @@ impl Store {
         let name = id_if_visible("d", "$2", "$3");
         let names = format!(
             "SELECT string_agg({name}, ',' ORDER BY created_at) FROM deployments d WHERE blueprint_row_id = $1
-            OR row_id IN (SELECT deployment_row_id FROM deployment_updates WHERE former_blueprint_row_id = $1)"
+            OR row_id IN (SELECT deployment_row_id FROM deployment_updates WHERE former_blueprint_row_id = $1
+                UNION ALL SELECT u.deployment_row_id FROM {} JOIN blueprints new ON new.id = u.new_blueprint_id
+                WHERE new.row_id = $1 AND (new.tenant_name = e.tenant_name OR new.visibility = 'global'))",
+            unfinished_updates_sql()
         );
         let row = transaction.read_one(&names, &[&row_id, &tenant, &user]).await?;
         if let Some(deployments) = row.get::<_, Option<String>>(0) {

@@ -223,62 +223,24 @@ impl Store {
         }
     }
 
-    /// Deletes a plugin's row.
+    /// Deletes a plugin's row. Without `force`, nothing may use the plugin, because a manager that has no environment
+    /// for it yet could not run its operations.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] if the plugin does not exist.
-    pub async fn plugin_delete(&self, target: &WritableResource<PluginId>) -> Result<(), StoreError> {
-        let client = self.writer(target).await?;
-        let sql = "DELETE FROM plugins WHERE tenant_name = $1 AND id::text = $2";
-        let deleted = client.write(sql, &[&target.tenant(), &target.key()]).await?;
-        match deleted {
-            0 => Err(target.not_found()),
-            _ => Ok(()),
+    /// [`StoreError::NotFound`] if the plugin does not exist; [`StoreError::InUse`], naming what uses it.
+    pub async fn plugin_delete(&self, target: &WritableResource<PluginId>, force: bool) -> Result<(), StoreError> {
+        let mut client = self.writer(target).await?;
+        let transaction = client.transaction().await?;
+        let lock = format!("SELECT {COLUMNS} FROM plugins WHERE tenant_name = $1 AND id::text = $2 FOR UPDATE");
+        let row = transaction.read_opt(&lock, &[&target.tenant(), &target.key()]).await?;
+        let plugin = plugin(&row.ok_or_else(|| target.not_found())?);
+        if !force {
+            reject_if_used(&transaction, &plugin, &target.reader().user).await?;
         }
-    }
-
-    /// Returns the blueprints whose plans refer to this plugin's package and version. Each is given as `id`, or as
-    /// `tenant/id` if it belongs to another tenant.
-    pub async fn plugin_blueprints(&self, plugin: &PluginRow, user: &Username) -> Result<Vec<String>, StoreError> {
-        let client = self.client().await?;
-        let name = id_if_visible("b", "$1", "$4");
-        let sql = format!(
-            "SELECT CASE WHEN tenant_name = $1 THEN {name}
-                WHEN tenant_name = ANY(tenants_managed_by($4)) THEN tenant_name || '/' || id ELSE '(hidden)' END
-            FROM blueprints b
-            WHERE (tenant_name = $1 OR $2) AND (plan->'deployment_plugins_to_install' @> $3
-                OR plan->'workflow_plugins_to_install' @> $3 OR plan->'host_agent_plugins_to_install' @> $3)
-            ORDER BY 1"
-        );
-        let name = &plugin.package.name;
-        let version = &plugin.package.version;
-        let entry = serde_json::json!([{"package_name": name, "package_version": version}]);
-        let is_global = plugin.visibility.is_global();
-        let found = client.read(&sql, &[&plugin.tenant, &is_global, &entry, &user]).await?;
-        Ok(found.iter().map(|row| row.get(0)).collect())
-    }
-
-    /// Returns the tenants whose deployments use this plugin's package and version, each with the number of those
-    /// deployments. A tenant that has another upload of that version does not need this one.
-    pub async fn plugin_deployment_counts(&self, plugin: &PluginRow) -> Result<Vec<(String, i64)>, StoreError> {
-        let client = self.client().await?;
-        let sql = "SELECT d.tenant_name, count(*) FROM deployments d
-            WHERE (d.tenant_name = $1 OR $2 AND NOT EXISTS (SELECT FROM plugins own
-                WHERE own.tenant_name = d.tenant_name
-                    AND own.package_name = $4 AND own.package_version = $5))
-                AND EXISTS (SELECT FROM nodes n
-                    WHERE n.deployment_row_id = d.row_id AND (n.plugins @> $3 OR n.plugins_to_install @> $3))
-            GROUP BY 1 ORDER BY 1";
-        let package = &plugin.package;
-        let entry = serde_json::json!([{"package_name": package.name, "package_version": package.version}]);
-        let is_global = plugin.visibility.is_global();
-        let found = client
-            .read(
-                sql,
-                &[&plugin.tenant, &is_global, &entry, &package.name, &package.version],
-            )
+        transaction
+            .write("DELETE FROM plugins WHERE id = $1", &[&plugin.id])
             .await?;
-        Ok(found.iter().map(|row| (row.get(0), row.get(1))).collect())
+        transaction.commit().await
     }
 
     /// Returns the uploads of a package that a tenant may use and that only a system administrator can have
@@ -376,4 +338,79 @@ impl Store {
         let not_found = || StoreError::not_found("Deployment", id);
         found.map(|row| row.get(0)).ok_or_else(not_found)
     }
+}
+
+async fn reject_if_used(transaction: &Transaction<'_>, plugin: &PluginRow, user: &Username) -> Result<(), StoreError> {
+    let mut kind = "blueprints";
+    let mut users = blueprints_using(transaction, plugin, user).await?;
+    if users.is_empty() {
+        kind = "deployments";
+        users = deployments_using(transaction, plugin).await?;
+    }
+    if users.is_empty() {
+        return Ok(());
+    }
+    Err(StoreError::InUse(format!(
+        "Plugin \"{}\" is currently in use in {kind}: {}. You can \"force\" plugin removal if needed.",
+        plugin.id,
+        users.join(", ")
+    )))
+}
+
+/// Returns the JSON that a list of plugins in a plan contains if it names this package and version.
+fn plan_entry(package: &Package) -> Value {
+    serde_json::json!([{"package_name": package.name, "package_version": package.version}])
+}
+
+/// Returns the blueprints that have this plugin's package and version, or whose plugins are being updated to it. Each
+/// is given as `id`, or as `tenant/id` if it belongs to another tenant.
+async fn blueprints_using(
+    transaction: &Transaction<'_>,
+    plugin: &PluginRow,
+    user: &Username,
+) -> Result<Vec<String>, StoreError> {
+    let name = id_if_visible("b", "$1", "$4");
+    let has_plugin = |plan: &str| {
+        format!(
+            "({plan} -> 'deployment_plugins_to_install' @> $3 OR {plan} -> 'workflow_plugins_to_install' @> $3
+                OR {plan} -> 'host_agent_plugins_to_install' @> $3)"
+        )
+    };
+    let sql = format!(
+        "SELECT CASE WHEN tenant_name = $1 THEN {name}
+            WHEN tenant_name = ANY(tenants_managed_by($4)) THEN tenant_name || '/' || id ELSE '(hidden)' END
+        FROM blueprints b
+        WHERE (tenant_name = $1 OR $2) AND ({} OR b.row_id IN (
+            SELECT p.blueprint_row_id FROM plugins_updates p WHERE p.state = 'executing_workflow' AND {}))
+        ORDER BY 1",
+        has_plugin("b.plan"),
+        has_plugin("p.plan")
+    );
+    let entry = plan_entry(&plugin.package);
+    let is_global = plugin.visibility.is_global();
+    let found = transaction
+        .read(&sql, &[&plugin.tenant, &is_global, &entry, &user])
+        .await?;
+    Ok(found.iter().map(|row| row.get(0)).collect())
+}
+
+/// Describes how many deployments of each tenant use this plugin's package and version. A tenant that has another
+/// upload of that version does not need this one.
+async fn deployments_using(transaction: &Transaction<'_>, plugin: &PluginRow) -> Result<Vec<String>, StoreError> {
+    let sql = "SELECT count(*) || ' in tenant ' || d.tenant_name FROM deployments d
+        WHERE (d.tenant_name = $1 OR $2 AND NOT EXISTS (SELECT FROM plugins own
+            WHERE own.tenant_name = d.tenant_name AND own.package_name = $4 AND own.package_version = $5))
+            AND EXISTS (SELECT FROM nodes n
+                WHERE n.deployment_row_id = d.row_id AND (n.plugins @> $3 OR n.plugins_to_install @> $3))
+        GROUP BY d.tenant_name ORDER BY d.tenant_name";
+    let package = &plugin.package;
+    let entry = plan_entry(package);
+    let is_global = plugin.visibility.is_global();
+    let found = transaction
+        .read(
+            sql,
+            &[&plugin.tenant, &is_global, &entry, &package.name, &package.version],
+        )
+        .await?;
+    Ok(found.iter().map(|row| row.get(0)).collect())
 }

@@ -100,7 +100,7 @@ fn existing_cycle(deployment: &str) -> StoreError {
     ))
 }
 
-fn parent_labels(labels: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn parent_labels(labels: &Value) -> impl Iterator<Item = &Value> {
     let labels = labels.as_array().into_iter().flatten();
     labels.filter(|label| label["key"] == PARENT_LABEL)
 }

@@ -20,6 +20,12 @@ pub(crate) const IS_ADOPTED: &str = "EXISTS (SELECT FROM node_instances adopter
         AND (adopter.runtime_properties ? '_adopted_by'
             OR declared.properties #>> '{resource_config,deployment,external_resource}' = 'true'))";
 
+/// The condition that the deployment `t` has a child that is not one of its components.
+pub(crate) const HAS_INDEPENDENT_CHILD: &str = "EXISTS (SELECT FROM deployment_parents child
+    WHERE child.tenant_name = t.tenant_name AND child.parents ? t.id AND NOT EXISTS (
+        SELECT FROM inter_deployment_dependencies own WHERE own.source_row_id = t.row_id AND own.target_id = child.id
+            AND own.dependency_creator LIKE 'component.%'))";
+
 /// Gives the private children of a deployment's components, at any depth, that deployment's owner and visibility.
 /// Otherwise a user who may uninstall the deployment would not find them.
 pub(crate) async fn align_private_components(

@@ -1,12 +1,14 @@
-//! Dependencies between deployments, and the actions that they block.
+//! Stores the dependencies between deployments. `dependents.rs` finds the actions that they block.
 
-use conclave_model::{DeploymentId, TenantName, Username};
+use conclave_model::{DeploymentId, TenantName};
 use serde_json::Value;
 use uuid::Uuid;
 
 use crate::connection::Transaction;
+use crate::deployments::children::HAS_INDEPENDENT_CHILD;
 use crate::executions::execution_ownership::fence;
-use crate::users::access::{id_if_visible, row_visible_condition};
+use crate::references::{Excluding, lock_deployments, require_all};
+use crate::users::access::row_visible_condition;
 use crate::users::authority::Bookkeeping;
 use crate::{ClaimedExecution, Store, StoreError, TenantUser, WritableResource, WritableTenant};
 
@@ -25,6 +27,21 @@ pub struct NewDependency {
     pub external_target: Option<Value>,
 }
 
+impl NewDependency {
+    fn local_target(&self) -> Option<&str> {
+        self.target.as_deref().filter(|_| self.external_target.is_none())
+    }
+}
+
+/// How [`Store::dependencies_create`] treats missing targets and the source's earlier dependencies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DependencyWrite {
+    /// The targets must exist now. Later they may be deleted by force, and created again.
+    AddToExistingTargets,
+    Add,
+    Replace,
+}
+
 /// A dependency whose target is the result of a function, with the node instances that the function can refer to.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ComputedDependency {
@@ -35,41 +52,19 @@ pub struct ComputedDependency {
     pub target_id: Option<String>,
 }
 
-/// A deployment that is running one of these workflows does not block those that it depends on.
-const RELEASING_WORKFLOWS: [&str; 5] = ["stop", "uninstall", "update", "csys_new_deployment_update", "heal"];
-/// Maximum number of children, and of other dependents, that an error message lists.
-const MAX_LISTED_DEPENDENTS: i64 = 3;
-
 impl Store {
-    /// Checks that no other deployment depends on that of a running execution, unless the user has forced it.
+    /// Stores the dependencies of a deployment, which may be on another manager. An execution of a target is
+    /// either admitted before this call returns, or its admission sees the dependencies.
     ///
     /// # Errors
-    /// [`StoreError::InUse`], which names the dependents.
-    pub async fn dependents_check(&self, claim: &ClaimedExecution, with_children: bool) -> Result<(), StoreError> {
-        let mut client = self.writer(&Bookkeeping).await?;
-        let transaction = client.transaction().await?;
-        let forced = "SELECT FROM executions
-            WHERE id = $1 AND (is_forced OR workflow_id = 'update' AND parameters -> 'force' = 'true')";
-        if transaction.read_opt(forced, &[&claim.id.0]).await?.is_none() {
-            let deployment = (claim.deployment_row_id, &claim.deployment);
-            let workflow = Some(claim.workflow.as_str());
-            reject_if_depended_on(&transaction, deployment, &claim.creator, workflow, with_children).await?;
-        }
-        transaction.commit_read().await
-    }
-
-    /// Stores the dependencies of a deployment, which may be on another manager. With `replace`, its existing
-    /// dependencies are deleted first.
-    ///
-    /// # Errors
-    /// [`StoreError::NotFound`] if the source does not exist; [`StoreError::Conflict`] if the dependencies would form a
-    /// cycle.
+    /// [`StoreError::NotFound`] if the source or a required target does not exist; [`StoreError::Conflict`] if the
+    /// dependencies would form a cycle.
     pub async fn dependencies_create(
         &self,
         tenant: &WritableTenant,
         source: Option<&WritableResource<DeploymentId>>,
         new: &[NewDependency],
-        replace: bool,
+        write: DependencyWrite,
     ) -> Result<Vec<Uuid>, StoreError> {
         let mut client = self.writer(tenant).await?;
         let transaction = client.transaction().await?;
@@ -79,15 +74,20 @@ impl Store {
         let source = source.map(WritableResource::id);
         let mut source_row: Option<i64> = None;
         if let Some(source) = source {
-            let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR UPDATE";
+            let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2 FOR NO KEY UPDATE";
             let row = transaction.read_opt(find, &[&tenant, &source]).await?;
             let missing = || StoreError::NotFound(format!("Given source deployment with ID `{source}`"));
             source_row = Some(row.ok_or_else(missing)?.get(0));
-            if replace {
+            if write == DependencyWrite::Replace {
                 let delete = "DELETE FROM inter_deployment_dependencies WHERE source_row_id = $1";
                 transaction.write(delete, &[&source_row]).await?;
             }
             reject_dependency_cycle(&transaction, tenant, source, new).await?;
+        }
+        let targets = Vec::from_iter(new.iter().filter_map(NewDependency::local_target));
+        let locked = lock_deployments(&transaction, tenant, &targets, Excluding::DeletionAndAdmission).await?;
+        if write == DependencyWrite::AddToExistingTargets {
+            require_all("Deployment", &targets, &locked)?;
         }
         let ids = insert_dependencies(&transaction, tenant, creator, source_row, new).await?;
         let local = new.iter().filter(|new| new.external_target.is_none());
@@ -136,6 +136,7 @@ impl Store {
             ..NewDependency::default()
         };
         reject_dependency_cycle(&transaction, &claim.tenant, &claim.deployment, &[new]).await?;
+        lock_deployments(&transaction, &claim.tenant, &[target.as_str()], Excluding::Deletion).await?;
         let sql = "UPDATE inter_deployment_dependencies i SET target_id = d.id FROM deployments d
             WHERE i.id = $1 AND d.id = $2 AND (d.tenant_name = i.tenant_name OR d.visibility = 'global')
                 AND i.target_id IS DISTINCT FROM d.id
@@ -158,7 +159,8 @@ impl Store {
         transaction.commit().await
     }
 
-    /// Records that a deployment used another one, unless that dependency is already stored.
+    /// Records that a deployment used another one, unless that dependency is already stored or the other one has been
+    /// deleted since.
     pub async fn dependency_record(
         &self,
         source_row: i64,
@@ -168,9 +170,25 @@ impl Store {
         let client = self.writer(&Bookkeeping).await?;
         let sql = "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, dependency_creator,
                 source_row_id, target_id)
-            SELECT tenant_name, created_by, $2, row_id, $3 FROM deployments WHERE row_id = $1 AND NOT EXISTS (
-                SELECT FROM inter_deployment_dependencies WHERE source_row_id = $1 AND target_id = $3)";
+            SELECT s.tenant_name, s.created_by, $2, s.row_id, t.id FROM deployments s
+                JOIN deployments t ON t.id = $3 AND (t.tenant_name = s.tenant_name OR t.visibility = 'global')
+            WHERE s.row_id = $1 AND NOT EXISTS (
+                SELECT FROM inter_deployment_dependencies WHERE source_row_id = $1 AND target_id = $3)
+            LIMIT 1 FOR SHARE OF t";
         client.write(sql, &[&source_row, &creator, &target]).await.map(drop)
+    }
+
+    /// Returns whether an execution's deployment has dependents or children besides its own components, whatever they
+    /// are running now.
+    pub async fn has_dependents(&self, claim: &ClaimedExecution) -> Result<bool, StoreError> {
+        let sql = format!(
+            "SELECT FROM deployments t WHERE t.row_id = $1 AND ({HAS_INDEPENDENT_CHILD} OR EXISTS (
+                SELECT FROM inter_deployment_dependencies i WHERE i.target_id = t.id
+                    AND (i.tenant_name = t.tenant_name OR t.visibility = 'global')
+                    AND i.source_row_id IS DISTINCT FROM t.row_id))"
+        );
+        let found = self.client().await?.read_opt(&sql, &[&claim.deployment_row_id]).await?;
+        Ok(found.is_some())
     }
 
     /// Returns the IDs and display names of the visible deployments that depend on this deployment or have it as
@@ -240,8 +258,7 @@ async fn reject_hidden_targets(
     reader: &TenantUser,
     new: &[NewDependency],
 ) -> Result<(), StoreError> {
-    let local = new.iter().filter(|dependency| dependency.external_target.is_none());
-    let targets: Vec<&str> = local.filter_map(|dependency| dependency.target.as_deref()).collect();
+    let targets = Vec::from_iter(new.iter().filter_map(NewDependency::local_target));
     let is_visible = row_visible_condition("t", "$1", "$2");
     let sql =
         format!("SELECT id FROM deployments t WHERE tenant_name = $1 AND id = ANY($3) AND NOT {is_visible} LIMIT 1");
@@ -327,6 +344,9 @@ pub(crate) async fn insert_dependencies(
     if new.is_empty() {
         return Ok(Vec::new());
     }
+    // A function may name a deployment that is created later.
+    let targets = Vec::from_iter(new.iter().filter_map(NewDependency::local_target));
+    lock_deployments(transaction, tenant, &targets, Excluding::Deletion).await?;
     let strings = |field: fn(&NewDependency) -> Option<&str>| -> Vec<Option<&str>> { new.iter().map(field).collect() };
     let values =
         |field: fn(&NewDependency) -> &Option<Value>| -> Vec<&Option<Value>> { new.iter().map(field).collect() };
@@ -350,118 +370,4 @@ pub(crate) async fn insert_dependencies(
         )
         .await?;
     Ok(rows.into_iter().map(|row| row.get(0)).collect())
-}
-
-/// Rejects the deletion of a deployment, or a disruptive workflow on it, while other deployments depend on it. These
-/// dependents are ignored:
-/// - those that are running or waiting to run a disruptive workflow themselves;
-/// - for an uninstall, those that only read capabilities and are not installed;
-/// - a parent that is running any workflow, if the request can be its own: its operations act as the creator of the
-///   execution, or as the user in `client`, who has created the child;
-/// - a parent on another manager, because it manages its components;
-/// - for a workflow, the deployment's own components;
-/// - children, if `with_children` is set because they are removed too.
-pub(crate) async fn reject_if_depended_on(
-    transaction: &Transaction<'_>,
-    (deployment_row, deployment): (i64, &DeploymentId),
-    user: &Username,
-    workflow: Option<&str>,
-    with_children: bool,
-) -> Result<(), StoreError> {
-    let child = id_if_visible("c", "t.tenant_name", "$5");
-    let children = format!(
-        "SELECT t.id, {child} FROM deployments t
-        JOIN deployments c ON c.tenant_name = t.tenant_name AND c.row_id <> t.row_id
-            AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', t.id))
-        WHERE t.row_id = $1 AND NOT $3 AND NOT ($4 AND EXISTS (SELECT FROM inter_deployment_dependencies i
-            WHERE i.source_row_id = $1 AND i.target_id = c.id AND i.dependency_creator LIKE 'component.%'))
-        ORDER BY c.created_at LIMIT $2"
-    );
-    let children = transaction
-        .read(
-            &children,
-            &[
-                &deployment_row,
-                &MAX_LISTED_DEPENDENTS,
-                &with_children,
-                &workflow.is_some(),
-                &user,
-            ],
-        )
-        .await?;
-    let mut dependents: Vec<String> = children
-        .iter()
-        .map(|row| {
-            let parent: String = row.get(0);
-            let child: String = row.get(1);
-            format!("Deployment `{parent}` is the parent of deployment {child}")
-        })
-        .collect();
-    let is_visible = row_visible_condition("s", "t.tenant_name", "$5");
-    // A blueprint can name any deployment, so a dependency counts only if its creator can see the target.
-    let creator = "(SELECT u.username FROM users u WHERE u.id = i.created_by)";
-    let creator_sees_target = row_visible_condition("t", "i.tenant_name", creator);
-    // The rollback of a cancelled update must undo what the update was allowed to do.
-    let is_rolling_back = "e.status = 'cancelling' AND e.workflow_id = 'update'";
-    let using = format!(
-        "SELECT i.dependency_creator, CASE WHEN {is_visible} THEN s.id
-            WHEN s.id IS NULL AND i.tenant_name = t.tenant_name THEN 'EXTERNAL:' || i.external_source::text END
-        FROM deployments t JOIN inter_deployment_dependencies i ON i.target_id = t.id
-            AND (i.tenant_name = t.tenant_name OR t.visibility = 'global')
-        LEFT JOIN deployments s ON s.row_id = i.source_row_id
-        WHERE t.row_id = $1 AND i.source_row_id IS DISTINCT FROM t.row_id
-            AND {creator_sees_target}
-            AND NOT EXISTS (SELECT FROM executions e WHERE e.deployment_row_id = i.source_row_id
-                AND (e.status IN ('started', 'pending', 'queued') OR {is_rolling_back})
-                AND (e.workflow_id = ANY($2) OR (i.dependency_creator LIKE 'component.%' AND EXISTS (
-                    SELECT FROM users u WHERE u.username = $5 AND u.id IN (e.created_by, t.created_by)))))
-            AND NOT (s.row_id IS NULL AND i.dependency_creator LIKE 'component.%')
-            AND NOT ($3 AND i.dependency_creator LIKE '%.get_capability' AND s.row_id IS NOT NULL AND NOT EXISTS (
-                SELECT FROM node_instances n
-                WHERE n.deployment_row_id = s.row_id AND n.state NOT IN ('uninitialized', 'deleted')))
-        GROUP BY 1, 2 ORDER BY min(i.created_at), 1, 2 LIMIT $4"
-    );
-    let is_uninstall = workflow == Some("uninstall");
-    let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 5] = [
-        &deployment_row,
-        &RELEASING_WORKFLOWS.as_slice(),
-        &is_uninstall,
-        &MAX_LISTED_DEPENDENTS,
-        &user,
-    ];
-    let using = transaction.read(&using, &parameters).await?;
-    dependents.extend(using.iter().map(|row| describe_dependent(row.get(0), row.get(1))));
-    if dependents.is_empty() {
-        return Ok(());
-    }
-    let numbered = dependents
-        .iter()
-        .enumerate()
-        .map(|(index, dependent)| format!("[{}] {dependent}", index + 1));
-    let numbered = numbered.collect::<Vec<_>>().join("\n");
-    Err(StoreError::InUse(match workflow {
-        Some(workflow) => format!(
-            "Can't execute workflow `{workflow}` on deployment {deployment} - \
-             existing installations depend on it:\n{numbered}"
-        ),
-        None => format!(
-            "Can't delete deployment {deployment} - the following existing installations depend on it:\n{numbered}"
-        ),
-    }))
-}
-
-/// Describes for an error message which deployment is the dependent, and in which node.
-fn describe_dependent(creator: &str, source: Option<&str>) -> String {
-    let Some(source) = source else {
-        return "A deployment that you cannot see uses the current deployment".into();
-    };
-    let mut parts = creator.split('.');
-    let kind = parts.next().unwrap_or_default();
-    let node = parts.next().unwrap_or("<unknown node>");
-    let uses = match kind {
-        "component" => "contains",
-        "sharedresource" => "uses a shared resource from",
-        _ => "uses capabilities of",
-    };
-    format!("Deployment `{source}` {uses} the current deployment in its node `{node}`")
 }

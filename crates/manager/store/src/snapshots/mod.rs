@@ -162,7 +162,10 @@ impl Store {
     /// [`StoreError::InUse`] while the snapshot is being created or restored; [`StoreError::NotFound`] if it does not
     /// exist.
     pub async fn snapshot_delete(&self, target: &WritableResource<SnapshotId>) -> Result<(), StoreError> {
-        let client = self.writer(target).await?;
+        let mut client = self.writer(target).await?;
+        let transaction = client.transaction().await?;
+        let lock = "SELECT FROM snapshots WHERE id = $1 FOR UPDATE";
+        transaction.read(lock, &[&target.id()]).await?;
         let sql = format!(
             "WITH used AS (SELECT e.id, e.workflow_id FROM executions e WHERE e.is_system_workflow AND {IS_ACTIVE}
                     AND (e.id = (SELECT execution_id FROM snapshots WHERE id = $1)
@@ -170,7 +173,7 @@ impl Store {
                 gone AS (DELETE FROM snapshots WHERE id = $1 AND NOT EXISTS (SELECT FROM used) RETURNING id)
             SELECT (SELECT count(*) FROM gone), (SELECT min(id::text || ' (' || workflow_id || ')') FROM used)"
         );
-        let row = client.write_one(&sql, &[&target.id()]).await?;
+        let row = transaction.write_one(&sql, &[&target.id()]).await?;
         let deleted: i64 = row.get(0);
         let used: Option<String> = row.get(1);
         match used {
@@ -179,7 +182,7 @@ impl Store {
                 target.id()
             ))),
             None if deleted == 0 => Err(target.not_found()),
-            None => Ok(()),
+            None => transaction.commit().await,
         }
     }
 

@@ -225,12 +225,15 @@ impl Store {
         let mut client = self.writer(cluster).await?;
         let transaction = client.transaction().await?;
         // The row lock prevents the user from being added to a tenant or group in the meantime.
+        transaction
+            .read("SELECT FROM users WHERE id = $1 FOR UPDATE", &[&id])
+            .await?;
         let sql = "SELECT username,
                 ARRAY(SELECT 'the tenant ' || t.tenant_name FROM tenant_users t WHERE t.user_id = u.id
                     UNION ALL SELECT 'the group ' || g.name
                         FROM user_group_members m JOIN user_groups g ON g.id = m.group_id
                         WHERE m.user_id = u.id)
-            FROM users u WHERE id = $1 FOR UPDATE";
+            FROM users u WHERE id = $1";
         let row = transaction.read_opt(sql, &[&id]).await?;
         let row = row.ok_or_else(|| StoreError::not_found("User", id))?;
         let username: String = row.get(0);

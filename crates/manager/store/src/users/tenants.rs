@@ -63,6 +63,10 @@ impl Store {
     pub async fn tenant_delete(&self, cluster: &WritableCluster, name: &TenantName) -> Result<(), StoreError> {
         let mut client = self.writer(cluster).await?;
         let transaction = client.transaction().await?;
+        // A member that is added after the check would be deleted with the tenant.
+        transaction
+            .read("SELECT FROM tenants WHERE name = $1 FOR UPDATE", &[&name])
+            .await?;
         let members = "SELECT EXISTS (SELECT FROM tenant_users WHERE tenant_name = $1)
             OR EXISTS (SELECT FROM tenant_groups WHERE tenant_name = $1)";
         let row = transaction.read_one(members, &[&name]).await?;

@@ -4,7 +4,7 @@ use super::clock::connect;
 use super::outdated_updates::{empty_update_start, new_update};
 use super::*;
 
-async fn set_parents(store: &Store, id: &str, parents: &[&str]) -> Result<(), StoreError> {
+pub(super) async fn set_parents(store: &Store, id: &str, parents: &[&str]) -> Result<(), StoreError> {
     let labels = parents
         .iter()
         .map(|parent| json!({"key": "csys-obj-parent", "value": parent}));
@@ -108,7 +108,12 @@ async fn a_cycle_is_not_created_and_an_existing_one_is_not_followed() {
         labels: serde_json::from_value(json!([{"key": "csys-obj-parent", "value": parent}])).unwrap(),
         ..new_deployment(TENANT, id, "bp")
     };
+    store.deployment_create(&child_of("deleted", "dep")).await.unwrap();
     store.deployment_create(&child_of("orphan", "deleted")).await.unwrap();
+    let parent = proofs::object(TENANT, "deleted");
+    store.deployment_delete(&parent, true).await.unwrap();
+    // The orphan may keep the label.
+    set_parents(&store, "orphan", &["deleted"]).await.unwrap();
     let recreated = store.deployment_create(&child_of("deleted", "orphan")).await;
     assert!(recreated.unwrap_err().to_string().contains("deleted would be its own"));
 

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{TENANT, admin_in, store, tenant_query};
 
-fn plugin(tenant: &str, version: &str) -> NewPlugin {
+pub(super) fn plugin(tenant: &str, version: &str) -> NewPlugin {
     let package = Package {
         name: "pack".into(),
         version: version.into(),
@@ -97,10 +97,6 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
         (&state, &json!("plugin:pack?version=1.0"))
     );
 
-    assert_eq!(
-        store.plugin_blueprints(&one.plugin, &"admin".into()).await.unwrap(),
-        Vec::<String>::new()
-    );
     let blueprint = NewBlueprint {
         tenant: proofs::tenant(TENANT),
         id: "uses".into(),
@@ -114,14 +110,10 @@ async fn plugins_belong_to_tenants_and_to_hosts() {
         upload_execution: ExecutionId(Uuid::now_v7()),
     };
     store.blueprint_create(&blueprint).await.unwrap();
-    assert_eq!(
-        store.plugin_blueprints(&one.plugin, &"admin".into()).await.unwrap(),
-        ["uses"]
-    );
-    store
-        .plugin_delete(&proofs::object_with_id(TENANT, PluginId(one.plugin.id)))
-        .await
-        .unwrap();
+    let target = proofs::object_with_id(TENANT, PluginId(one.plugin.id));
+    let refusal = store.plugin_delete(&target, false).await.unwrap_err().to_string();
+    assert!(refusal.contains("in use in blueprints: uses."), "{refusal}");
+    store.plugin_delete(&target, true).await.unwrap();
     let after_delete = store.plugin_state_set(one.plugin.id, &node, "installed", None).await;
     assert!(matches!(after_delete, Err(StoreError::NotFound(_))));
 }
