@@ -141,6 +141,28 @@ impl Cfy {
         );
     }
 
+    /// Runs the first command that a message advises, on a line of its own or in backticks, and asserts that it
+    /// succeeds. A shell splits it into words. The files that it names are in the directory `files`.
+    ///
+    /// # Panics
+    /// If the message has no command, or the command fails.
+    pub fn follow_advice(&self, message: &str, files: &Path) {
+        let own_line = message.lines().find_map(|line| line.strip_prefix("cfy "));
+        let quoted = || Some(message.split_once("`cfy ")?.1.split_once('`')?.0);
+        let command = own_line
+            .or_else(quoted)
+            .unwrap_or_else(|| panic!("no command in: {message}"));
+        let split = format!("printf '%s\\0' {command}");
+        let words = std::process::Command::new("sh").args(["-c", &split]).output();
+        let words = String::from_utf8(words.expect("failed to start a shell").stdout).expect("the words are not UTF-8");
+        let resolve = |word: &str| match files.join(word) {
+            file if file.is_file() => file.display().to_string(),
+            _ => word.to_owned(),
+        };
+        let arguments = Vec::from_iter(words.split_terminator('\0').map(resolve));
+        self.assert_output(&Vec::from_iter(arguments.iter().map(String::as_str)), &[]);
+    }
+
     /// Runs a command and asserts that it fails.
     ///
     /// # Panics

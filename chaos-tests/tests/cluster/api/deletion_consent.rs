@@ -81,13 +81,6 @@ impl Shop {
     }
 }
 
-/// Returns the arguments of the first `cfy` command that a message quotes.
-fn advised_command(message: &str) -> Vec<&str> {
-    let (_, rest) = message.split_once("`cfy ").unwrap_or_else(|| panic!("{message}"));
-    let (command, _) = rest.split_once('`').unwrap();
-    command.split(' ').collect()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn healing_one_instance_keeps_its_host_and_its_neighbours() {
     let shop = Shop::install().await;
@@ -111,14 +104,13 @@ async fn the_command_in_a_refusal_gives_consent() {
     assert!(!has_healed, "{refusal}");
     assert_eq!(shop.deleted().await, NOTHING);
     let heal = shop.api.list("/executions?workflow_id=heal").await.remove(0);
-    cfy.assert_output(&advised_command(heal["error"].as_str().unwrap()), &[]);
+    cfy.follow_advice(heal["error"].as_str().unwrap(), shop.test.dir());
     assert_eq!(shop.deleted().await, ["web"]);
 
     let (has_updated, refusal) = cfy.run(&["deployments", "update", "shop", "-i", "release=v2"]);
     assert!(!has_updated, "{refusal}");
     assert_eq!(shop.api.list("/executions?workflow_id=update").await.len(), 0);
-    let repeated = [advised_command(&refusal), vec!["-i", "release=v2"]].concat();
-    cfy.assert_output(&repeated, &["Successfully updated"]);
+    cfy.follow_advice(&refusal, shop.test.dir());
     assert_eq!(shop.deleted().await, ["web"]);
 }
 
@@ -228,7 +220,36 @@ outputs: {port: {value: {get_capability: [shop, port]}}}";
 
     api.run("shop", "scale", scale(-1)).await;
     assert_eq!(shop.deleted().await, ["web"]);
-    api.run_failing("shop", "scale", scale(-1), REFUSAL).await;
+    let refused = api.run_failing("shop", "scale", scale(-1), REFUSAL).await;
     assert_eq!(shop.deleted().await, NOTHING);
     assert_eq!(api.instances("shop", "web").await[0]["state"], "started");
+    Cfy::admin(&shop.test, "cfy", 1).follow_advice(refused["error"].as_str().unwrap(), shop.test.dir());
+    assert_eq!(shop.deleted().await, ["web"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_advised_update_removes_a_node_although_a_dependent_has_appeared() {
+    let shop = Shop::install().await;
+    let api = &shop.api;
+    let script = RUN.replace("DIRECTORY", shop.test.dir().to_str().unwrap());
+    api.upload(
+        "renamed",
+        &BLUEPRINT.replace("  web: {", "  site: {"),
+        &[("run.sh", &script)],
+    )
+    .await;
+    shop.set_marker("site.create.waits");
+    let update = api
+        .send(UPDATE, json!({"blueprint_id": "renamed", "install_first": true}))
+        .await;
+    let consumer = "node_templates:
+  shop: {type: cloudify.nodes.Root}
+outputs: {port: {value: {get_capability: [shop, port]}}}";
+    api.deploy("consumer", consumer, &[]).await;
+    shop.clear_marker("site.create.waits");
+    let refused = api.finish(&update["execution_id"]).await;
+    assert_eq!(api.instances("shop", "web").await[0]["state"], "started");
+
+    Cfy::admin(&shop.test, "cfy", 1).follow_advice(refused["error"].as_str().unwrap(), shop.test.dir());
+    assert_eq!(shop.deleted().await, ["web"]);
 }

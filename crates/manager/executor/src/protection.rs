@@ -51,7 +51,8 @@ impl Run {
         if let Some(refusal) = self.retry(find).await?
             && self.topology().await?.would_lose_a_node(&engine.pending_removals())
         {
-            engine.abort(refusal, now_ms());
+            let advise = || self.executor.with_forcing_command(&self.claim, program, &refusal);
+            engine.abort(Box::pin(self.retry(advise)).await?, now_ms());
         }
         Ok(())
     }

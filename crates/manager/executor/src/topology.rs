@@ -18,6 +18,7 @@ pub(crate) fn topology_of(rows: &DeploymentRows, nodes: Vec<Node>, instances: Ve
     let allowing = labels.filter(|label| label.key == ALLOW_REINSTALL_LABEL);
     topology.disposable = allowing.map(|label| label.value.clone()).collect();
     topology.deployment = rows.deployment.id.to_string();
+    topology.tenant = rows.deployment.owner.tenant_name.to_string();
     topology.is_uninstalled = rows.is_uninstalled;
     topology
 }

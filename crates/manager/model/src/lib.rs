@@ -10,6 +10,7 @@ mod string_enum;
 mod administration;
 mod agent;
 mod blueprint;
+mod cfy_command;
 mod cluster;
 mod common;
 mod config;
@@ -40,6 +41,7 @@ pub use conclave_types::{ExecutionId, ExecutionStatus, GraphId, OperationId, Ope
 pub use self::administration::*;
 pub use self::agent::*;
 pub use self::blueprint::*;
+pub use self::cfy_command::{CfyCommand, shell_quote};
 pub use self::cluster::*;
 pub use self::common::*;
 pub use self::config::*;

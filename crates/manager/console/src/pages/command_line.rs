@@ -5,12 +5,12 @@ use std::sync::Arc;
 use axum::extract::OriginalUri;
 use axum::response::Response;
 use conclave_model::Token;
+use conclave_model::shell_quote;
 use http::uri::Authority;
 use http::{HeaderMap, Method, StatusCode, header};
 use maud::{Markup, html};
 use serde_json::json;
 
-use super::commands::shell_quote;
 use crate::api::ApiError;
 use crate::components::{alert, copy_button};
 use crate::formatting::render_time;

@@ -1,5 +1,6 @@
 //! Shows the `cfy` and `curl` commands that are equivalent to a button.
 
+use conclave_model::{CfyCommand, StartUpdate, Strictness, shell_quote};
 use maud::{Markup, html};
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
@@ -90,28 +91,21 @@ const CFY_COMMANDS: &[(&str, &str)] = &[
     ),
     ("DELETE /tenants/users", "tenants remove-user $username -t $tenant_name"),
     ("POST /tenants/*", "tenants create *"),
-    (
-        "POST /deployment-updates/*/update/initiate",
-        "deployments update * -b $blueprint_id -i=inputs -r=reinstall_list --skip-install=skip_install \
-         --skip-uninstall=skip_uninstall --skip-reinstall=skip_reinstall --force-reinstall=force_reinstall \
-         --skip-drift-check=skip_drift_check --skip-heal=skip_heal --install-first=install_first \
-         --ignore-failure=ignore_failure --force=force --dont-update-plugins=!update_plugins",
-    ),
     ("DELETE /*/*", "* delete *"),
 ];
 
 /// The commands that act in a tenant.
 const IN_TENANT: [&str; 6] = ["blueprints", "deployments", "executions", "plugins", "secrets", "sites"];
 
-/// Returns the words for an option whose value is a field of the body. `!key` negates a boolean field.
+/// Returns the words for an option whose value is a field of the body.
 fn option_words(option: &str, key: &str, body: &Value) -> Vec<String> {
     let with_value = |value: &Value| {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         [option.to_owned(), shell_quote(&text)]
     };
-    match &body[key.trim_start_matches('!')] {
-        Value::Bool(is_set) if *is_set != key.starts_with('!') => vec![option.to_owned()],
-        Value::Null | Value::Bool(_) => Vec::new(),
+    match &body[key] {
+        Value::Bool(true) => vec![option.to_owned()],
+        Value::Null | Value::Bool(false) => Vec::new(),
         Value::Array(labels) if key == "labels" && !labels.is_empty() => with_value(&label_list(labels).into()).into(),
         Value::Array(items) => items.iter().flat_map(with_value).collect(),
         value if *value == "" || value.as_object().is_some_and(Map::is_empty) => Vec::new(),
@@ -131,14 +125,11 @@ fn label_list(labels: &[Value]) -> String {
     Vec::from_iter(labels.iter().map(pair)).join(",")
 }
 
-/// Quotes a string as a single shell word.
-pub(super) fn shell_quote(text: &str) -> String {
-    let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:".contains(c));
-    if is_plain {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
+fn update_command(tenant: &str, deployment: &str, body: &Value) -> Option<String> {
+    let mut request: StartUpdate = conclave_model::parse("", body.clone(), Strictness::Strict).ok()?;
+    // The form has no choice that overrides the deployment's label.
+    request.reinstall_on_failure.take_if(|is_set| !*is_set);
+    CfyCommand::update(tenant, deployment, &request).map(|command| command.to_string())
 }
 
 fn cfy(tenant: &str, (method, address, body): &ApiRequest) -> Option<String> {
@@ -146,6 +137,10 @@ fn cfy(tenant: &str, (method, address, body): &ApiRequest) -> Option<String> {
     // Cloudify has no webhooks.
     if path.starts_with("/webhooks/") {
         return None;
+    }
+    let updated = path.strip_prefix("/deployment-updates/");
+    if let Some(deployment) = updated.and_then(|rest| rest.strip_suffix("/update/initiate")) {
+        return update_command(tenant, &percent_decode_str(deployment).decode_utf8_lossy(), body);
     }
     let query: Vec<(String, String)> = serde_urlencoded::from_str(query).ok()?;
     let field = |name: &str| match &body[name] {
@@ -156,9 +151,6 @@ fn cfy(tenant: &str, (method, address, body): &ApiRequest) -> Option<String> {
         Value::String(text) => Some(text.clone()),
         other => Some(other.to_string()),
     };
-    if super::update::API_ONLY_FIELDS.iter().any(|name| body[name] == true) {
-        return None;
-    }
     CFY_COMMANDS.iter().find_map(|(request, command)| {
         let mut words = request.split(' ');
         let verb = words.next()?;

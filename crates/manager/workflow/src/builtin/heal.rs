@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use conclave_model::CfyCommand;
 use serde_json::Value;
 
 use super::consent::{self, has_resource};
@@ -95,6 +96,7 @@ pub(super) fn graph(
         }
         REINSTALL_UNINSTALL => {
             let to_uninstall = Vec::from_iter(planner.to_reinstall());
+            super::dependencies::require_created(topology, &to_uninstall)?;
             let ignore_failure = !is_turned_off(parameters, "ignore_failure");
             let graph = uninstall_all(topology, &to_uninstall, ignore_failure, ids)?;
             let graph = graph.with_installed_values(topology, |_| true);
@@ -234,10 +236,9 @@ impl<'p> HealPlanner<'p> {
         if let Some(first) = unknown.first() {
             problems.push(format!(
                 "the status check or heal operation of these instances timed out or could not run, so their state is \
-                 unknown: {}. Fix the cause that the log shows. To reinstall one anyway, run `{} -p \
-                 node_instance_id={first} -p force_reinstall=true`",
+                 unknown: {}. Fix the cause that the log shows. To reinstall one anyway, {}",
                 unknown.join(", "),
-                self.command()
+                self.advice(Some(first), "force_reinstall")
             ));
         }
         match problems.is_empty() {
@@ -253,18 +254,28 @@ impl<'p> HealPlanner<'p> {
             true => "A reinstall would delete nothing".to_owned(),
             false => format!("A reinstall would delete: {}", deleted.join(", ")),
         };
-        let selection = self.named.map(|id| format!(" -p node_instance_id={id}"));
         format!(
             "these instances are unhealthy, and were not reinstalled without consent: {}. {effect}. Give their nodes a \
-             `heal` operation that repairs them in place. To reinstall them instead, run \
-             `{}{} -p allow_reinstall=true`",
+             `heal` operation that repairs them in place. To reinstall them instead, {}",
             unrepaired.join(", "),
-            self.command(),
-            selection.unwrap_or_default()
+            self.advice(self.named, "allow_reinstall")
         )
     }
 
-    fn command(&self) -> String {
-        format!("cfy executions start heal -d {}", self.topology.deployment)
+    /// Advises the heal that sets the parameter `consent`. The parent of a component is one of its dependents, so the
+    /// command for a child needs `--force`.
+    fn advice(&self, instance: Option<&str>, consent: &str) -> String {
+        let topology = self.topology;
+        let command = CfyCommand::start_execution(&topology.tenant, &topology.deployment, "heal")
+            .options("-p", instance.map(|id| format!("node_instance_id={id}")))
+            .options("-p", [format!("{consent}=true")])
+            .flag("--force", topology.has_dependents);
+        match topology.has_dependents {
+            true => format!(
+                "although other deployments depend on {}, run `{command}`",
+                topology.deployment
+            ),
+            false => format!("run `{command}`"),
+        }
     }
 }

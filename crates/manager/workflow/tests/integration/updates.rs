@@ -401,7 +401,7 @@ fn a_changed_input_is_applied_or_fails_the_update_and_no_failure_reinstalls_with
 fn an_input_that_no_operation_can_apply_needs_a_decision() {
     let run = |parameters: Value| update_input(&["check_drift"], &[], false, &parameters);
     let (outcome, attempts) = run(json!({}));
-    assert!(matches!(outcome, GraphOutcome::Failed(reason) if reason.contains("-r app_1")));
+    assert!(matches!(outcome, GraphOutcome::Failed(reason) if reason.contains("would delete: app_1.")));
     assert_eq!(attempts, [""; 0]);
     for (parameters, last_attempt) in [
         (json!({"skip_reinstall": true}), "app_1:check_drift"),
