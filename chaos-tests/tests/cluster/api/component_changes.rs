@@ -461,7 +461,12 @@ node_templates:
     let preview = request_update(&api, "shop", json!({"blueprint_id": "shop", "preview": true})).await;
     assert_eq!(
         summary(&preview["affected_instances"]),
-        ["remove /database", "remove /old"]
+        [
+            "remove /database",
+            "remove /old",
+            "remove shared/cache",
+            "remove shared/db"
+        ]
     );
     update(
         &api,

@@ -33,6 +33,7 @@ impl Run {
         let values = || self.store().label_values(&self.claim, ALLOW_REINSTALL_LABEL);
         topology.disposable = self.retry(values).await?;
         topology.deployment = self.claim.deployment.to_string();
+        topology.tenant = self.claim.tenant.to_string();
         Ok(topology)
     }
 
@@ -57,7 +58,10 @@ impl Run {
         if program.is_heal() && completed.is_empty() {
             topology.is_uninstalled = self.retry(|| self.store().is_uninstalled(&self.claim)).await?;
         }
-        let rolls_back = program.rolls_back_on_cancel(completed);
+        if program.is_heal() && !completed.is_empty() {
+            topology.has_dependents = self.retry(|| self.store().has_dependents(&self.claim)).await?;
+        }
+        let rolls_back = program.rolls_back_on_plan_error(completed);
         let program = program.clone();
         let completed = completed.to_vec();
         // Planning time grows with the deployment's size, so planning must not block an async worker thread.
@@ -66,6 +70,9 @@ impl Run {
             Err(error) if rolls_back => (Graph::default(), Some(error.to_string())),
             Err(error) => return Err(StopReason::Fatal(error.to_string())),
         };
+        if self.claim.is_dry_run {
+            Box::pin(self.log_removals_in_other_deployments(&graph)).await?;
+        }
         let id = GraphId(Uuid::now_v7());
         let mask = self.mask.current();
         let store = |task: &Task| store(task, &mask);

@@ -9,6 +9,7 @@ use conclave_model::{
 };
 
 use crate::component_preview::is_destructive;
+use crate::on_demand_preview::{self, Disconnections};
 use crate::{Result, Session};
 
 impl Session {
@@ -45,6 +46,14 @@ impl Session {
             }
         }
         self.add_child_workflows(id, planned.child_workflows, &mut preview)
+            .await?;
+        let affected = &mut preview.affected_instances;
+        let possibly_affected = &mut preview.possibly_affected_instances;
+        let disconnections = Disconnections {
+            certain: on_demand_preview::of_removals(id, affected),
+            possible: on_demand_preview::of_removals(id, possibly_affected),
+        };
+        self.add_on_demand_removals(disconnections, affected, possibly_affected)
             .await?;
         Ok(preview)
     }

@@ -4,7 +4,7 @@
 
 use serde_json::Value;
 
-use crate::graph::{Graph, OperationTask, TaskKind};
+use crate::graph::{Graph, OperationTask, RelationshipSide, TaskKind};
 use crate::lifecycle::LIFECYCLE;
 
 /// The Python package of the built-in operations.
@@ -17,6 +17,9 @@ const HEAL: &str = "cloudify_types.component.heal";
 const UPDATE: &str = "cloudify_types.component.update";
 const DISCONNECT: &str = "cloudify_types.shared_resource.disconnect_deployment";
 const PREPARE_RECONNECTION: &str = "cloudify_types.shared_resource.prepare_reconnection";
+const SHARED_WORKFLOW: &str = "cloudify_types.shared_resource.execute_workflow";
+/// The input that tells [`SHARED_WORKFLOW`] to skip a workflow that would delete instances. Version 0.6 ignores it.
+const KEEP_INPUT: &str = "_keep_instances";
 /// The input of [`START_WORKFLOW`] that names the child's workflow.
 const WORKFLOW_INPUT: &str = "workflow_id";
 /// The input of [`HEAL`] and [`UPDATE`] with the `allow_reinstall` for the child. Version 0.6 ignores it.
@@ -136,6 +139,15 @@ impl OperationTask {
         self
     }
 
+    /// Forbids a relationship to delete in its shared deployment. Every planned call starts like this, so that also a
+    /// lifecycle retry lacks the consent that only [`Graph::deleting_shared_instances`] gives.
+    pub(crate) fn keeping_shared_instances(mut self) -> Self {
+        if self.function == SHARED_WORKFLOW {
+            self.set_input(KEEP_INPUT, Some(true.into()));
+        }
+        self
+    }
+
     /// Copies what the planner has chosen for the child from a stored call, whose inputs this call replaces.
     pub(crate) fn with_child_request_of(mut self, stored: &Self) -> Self {
         if let Some(workflow @ ("stop" | "start" | "rollback")) = stored.started_workflow() {
@@ -143,6 +155,9 @@ impl OperationTask {
         }
         if stored.function == HEAL {
             self.set_input(CONSENT_INPUT, stored.inputs.get(CONSENT_INPUT).cloned());
+        }
+        if stored.function == SHARED_WORKFLOW {
+            self.set_input(KEEP_INPUT, stored.inputs.get(KEEP_INPUT).cloned());
         }
         self
     }
@@ -170,6 +185,26 @@ impl OperationTask {
 }
 
 impl Graph {
+    /// Returns the components whose child the graph deletes, and the shared resources that it disconnects for good.
+    pub fn released_compositions(&self) -> Vec<String> {
+        let is_release = |call: &OperationTask| [DELETE, DELETE_FOR_REINSTALL, DISCONNECT].contains(&&*call.function);
+        let released = self.tasks.iter().filter_map(|task| match &task.kind {
+            TaskKind::Operation(call) if is_release(call) => Some(call.instance.clone()),
+            _ => None,
+        });
+        released.collect()
+    }
+
+    /// Lets the workflows of the relationships that `has_consent` accepts delete instances of their shared deployments.
+    pub(crate) fn deleting_shared_instances(mut self, has_consent: impl Fn(&RelationshipSide) -> bool) -> Self {
+        for call in self.operations_mut() {
+            if call.function == SHARED_WORKFLOW && call.relationship.as_ref().is_some_and(&has_consent) {
+                call.set_input(KEEP_INPUT, None);
+            }
+        }
+        self
+    }
+
     /// Gives the heal or update of each component's child the `allow_reinstall` that `consent_of` returns for the
     /// component's instance.
     pub(crate) fn passing_consent(mut self, consent_of: impl Fn(&str) -> Option<bool>) -> Self {

@@ -27,6 +27,10 @@ pub struct Topology {
     pub disposable: BTreeSet<String>,
     /// The deployment's ID, for the commands that messages advise.
     pub deployment: String,
+    /// The deployment's tenant, for those commands.
+    pub tenant: String,
+    /// Whether other deployments depend on this one. Only the commands that `heal` advises need it.
+    pub has_dependents: bool,
 }
 
 /// An instance's relationship, together with its declaration.
@@ -63,6 +67,8 @@ impl Topology {
             is_uninstalled: false,
             disposable: BTreeSet::new(),
             deployment: String::new(),
+            tenant: String::new(),
+            has_dependents: false,
         }
     }
 
@@ -127,6 +133,16 @@ impl Topology {
     /// Returns whether an install has created at least a part of the instance.
     pub(crate) fn is_installed(&self, instance: &str) -> bool {
         !["uninitialized", "deleted"].contains(&self.state_of(instance))
+    }
+
+    /// Returns whether the instance's `create` has succeeded, and its `delete` has not begun. The `stop` of a component
+    /// or shared resource already gives up the other deployment.
+    pub(crate) fn is_created(&self, instance: &str) -> bool {
+        match self.state_of(instance) {
+            "created" | "configuring" | "configured" | "starting" | "started" => true,
+            "stopping" | "stopped" => !self.is_composition(instance),
+            _ => false,
+        }
     }
 
     /// Stores the result of a check, as the database does.
@@ -379,6 +395,7 @@ impl Topology {
             retried_task: None,
             execute_after_ms: 0,
         }
+        .keeping_shared_instances()
     }
 }
 

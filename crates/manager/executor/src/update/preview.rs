@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use conclave_blueprint::Plan;
+use conclave_blueprint::plan::Node;
 use conclave_blueprint::topology::Instance;
 use conclave_blueprint::update::{Action as StepAction, EntityIdSegment, EntityType, Step};
 use conclave_model::AffectedInstances;
@@ -23,6 +24,17 @@ pub struct Preview {
     /// What the user has skipped, and a later update will do.
     pub pending: Vec<AffectedInstances>,
     pub components: Vec<PlannedComponent>,
+    /// The deployment that each shared resource of the new plan names, by node, unless a function computes it later.
+    pub shared_deployments: BTreeMap<String, String>,
+}
+
+fn shared_deployments(plan: &Plan) -> BTreeMap<String, String> {
+    let is_shared = |node: &&Node| node.type_hierarchy.iter().any(|name| **name == *SHARED_RESOURCE);
+    let named = |node: &Node| {
+        let id = node.properties.get("resource_config")?.get("deployment")?.get("id")?;
+        Some((node.name.to_string(), id.as_str()?.to_owned()))
+    };
+    plan.nodes.iter().filter(is_shared).filter_map(named).collect()
 }
 
 pub(super) fn preview_update(
@@ -33,17 +45,11 @@ pub(super) fn preview_update(
 ) -> Preview {
     let new_nodes: HashSet<&str> = plan.nodes.iter().map(|node| &*node.name).collect();
     let old_instances: HashSet<&str> = rows.instances.iter().map(|row| &*row.id).collect();
-    let mut shared = Vec::from_iter(&rows.nodes);
-    shared.retain(|node| node.type_hierarchy.iter().any(|name| name == SHARED_RESOURCE));
     for change in &mut forecast.certain {
         change.reason = match change.action {
             Action::Create if old_instances.contains(&*change.instance) => "An earlier update skipped its install.",
             Action::Create => "The new blueprint has more instances.",
             Action::Delete if new_nodes.contains(&*change.node) => "The new blueprint has fewer instances.",
-            Action::Delete if shared.iter().any(|node| *node.id == *change.node) => {
-                "The node is not in the new blueprint. An on-demand shared deployment is uninstalled with its last \
-                 consumer."
-            }
             Action::Delete => "The node is not in the new blueprint.",
             Action::Reinstall | Action::Update => change.reason,
         };
@@ -52,6 +58,7 @@ pub(super) fn preview_update(
     Preview {
         possibly_affected: grouped(forecast.possible),
         pending: grouped(pending),
+        shared_deployments: shared_deployments(plan),
         components: planned_components(plan, Some(rows), &affected, &forecast.child_workflows),
         affected,
     }

@@ -5,11 +5,12 @@
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
+use conclave_model::CfyCommand;
 use conclave_types::ALLOW_REINSTALL_LABEL;
 use serde_json::Value;
 
 use super::update_selection::PhasePlanner;
-use super::{Kind, Phase, Program, UpdateDiff, heal, is_set};
+use super::{Kind, NextAction, Phase, Program, UpdateDiff, heal, is_set, update};
 use crate::graph::Graph;
 use crate::lifecycle::LIFECYCLE;
 use crate::topology::Topology;
@@ -139,9 +140,12 @@ pub(super) fn of_child_update(parameters: &Value, topology: &Topology, component
 /// The refusal of an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingConsent {
+    /// The caller, which knows the request, appends the command that consents.
     pub message: String,
     /// The message for the user who updates a parent, whose options do not select this deployment's instances.
     pub message_for_parent: String,
+    /// The instances and nodes that the request must also name.
+    pub reinstall_list: Vec<String>,
 }
 
 /// Describes the instances that the update of a component's child would delete, and the label that allows that.
@@ -149,13 +153,16 @@ pub(super) fn refusal_for_parent(topology: &Topology, deleted: &BTreeSet<&str>) 
     let nodes = BTreeSet::from_iter(deleted.iter().map(|id| topology.node_of(id)));
     let labels = Vec::from_iter(nodes.iter().map(|node| format!("{ALLOW_REINSTALL_LABEL}:{node}")));
     let child = &topology.deployment;
+    let command = CfyCommand::new(
+        &topology.tenant,
+        &["deployments", "labels", "add", &labels.join(","), child],
+    );
     format!(
         "only a reinstall can apply the changes in the child deployment {child}. It would delete: {}. Give the changed \
          nodes an `update` operation that applies the changes in place. To reinstall them instead, run \
-         `cfy deployments labels add {} {child}`, and repeat the update. That label also allows later reinstalls until \
-         you delete it. With `--skip-reinstall`, the changes are only stored",
-        Vec::from_iter(deleted.iter().copied()).join(", "),
-        labels.join(",")
+         `{command}`, and repeat the update. That label also allows later reinstalls until you delete it. With \
+         `--skip-reinstall`, the changes are only stored",
+        Vec::from_iter(deleted.iter().copied()).join(", ")
     )
 }
 
@@ -177,6 +184,29 @@ impl Program {
             | Kind::ValidateAgents
             | Kind::InstallNewAgents => false,
         }
+    }
+
+    /// Lets the relationships in the next phase's graph delete in their shared deployments, if the request asks for the
+    /// removal of the relationship's source. A reinstall that `heal` or an update chooses covers only the instance's
+    /// contents, so it needs the label for the shared resource's node.
+    pub(super) fn with_consent_in_shared_deployments(
+        &self,
+        graph: Graph,
+        completed: &[Phase],
+        topology: &Topology,
+    ) -> Graph {
+        let phase = match self.next(completed) {
+            NextAction::Graph(name) => name,
+            _ => String::new(),
+        };
+        let difference = completed.first().and_then(|start| start.difference.as_ref());
+        let is_dropped = |id: &str| difference.is_some_and(|difference| difference.removed.contains(id));
+        graph.deleting_shared_instances(|ends| match self.kind {
+            Kind::Uninstall | Kind::Reinstall | Kind::Rollback => true,
+            Kind::Scale => phase.ends_with("_uninstall") || phase == super::scale::ABORT_STARTED,
+            Kind::Update if phase == update::UNINSTALL && is_dropped(&ends.source) => true,
+            _ => is_disposable(topology, &ends.target),
+        })
     }
 
     /// Returns whether the workflow chooses its own reinstalls, and so needs [`Topology::disposable`] for its graphs.

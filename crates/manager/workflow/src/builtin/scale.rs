@@ -25,6 +25,7 @@ pub struct Scaling {
 
 /// The number of phases with which `abort_started` undoes an unfinished modification.
 const ABORT_PHASES: usize = 3;
+pub(super) const ABORT_STARTED: &str = "abort_started_rollback";
 
 /// Returns the completed phases that concern the current modification: the abandoned one, or else the workflow's own.
 pub(super) fn current_stage<'p>(parameters: &Value, completed: &'p [Phase]) -> &'p [Phase] {
@@ -37,7 +38,7 @@ pub(super) fn current_stage<'p>(parameters: &Value, completed: &'p [Phase]) -> &
 pub(super) fn next(parameters: &Value, completed: &[Phase]) -> NextAction {
     match (is_set(parameters, "abort_started"), completed) {
         (true, []) => NextAction::Effect(Effect::FindAbandonedModification),
-        (true, [_]) => NextAction::Graph("abort_started_rollback".into()),
+        (true, [_]) => NextAction::Graph(ABORT_STARTED.into()),
         (true, [_, _]) => NextAction::Effect(Effect::RollBackAbandonedModification),
         _ => next_of_own_modification(parameters, current_stage(parameters, completed)),
     }

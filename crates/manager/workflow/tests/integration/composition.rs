@@ -224,3 +224,36 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn only_a_requested_removal_lets_a_relationship_delete_in_its_shared_deployment() {
+    const FUNCTION: &str = "cloudify_types.shared_resource.execute_workflow";
+    let (mut nodes, instances) = rows(&[("shared", &[][..]), ("app", OPERATIONS)], &[("app", "shared")]);
+    let relationship = &mut row_of(&mut nodes, "app")["relationships"][0];
+    relationship["type_hierarchy"] = json!(["cloudify.relationships.depends_on"]);
+    relationship["target_operations"] = json!({"cloudify.interfaces.relationship_lifecycle.unlink": {
+        "plugin": "cfy_extensions", "operation": FUNCTION, "inputs": {"workflow_id": "uninstall"},
+    }});
+    let may_delete = |graph: &Graph| {
+        graph.tasks.iter().find_map(|task| match &task.kind {
+            TaskKind::Operation(call) if call.function == FUNCTION => Some(call.inputs["_keep_instances"] != true),
+            _ => None,
+        })
+    };
+    let heal = "auto_heal_reinstall_node_subgraph";
+    for (workflow, label, expected) in [
+        ("uninstall", "", true),
+        ("reinstall", "", true),
+        (heal, "", false),
+        (heal, "app", false),
+        (heal, "shared", true),
+    ] {
+        let mut topology = decode_topology(&nodes, &instances);
+        topology.disposable.insert(label.into());
+        let program = builtin(workflow, json!({"force_reinstall": true}));
+        let mut graph = program.graph(&[], &topology, &mut Ids(0)).unwrap();
+        assert_eq!(may_delete(&graph), Some(expected), "{workflow} {label}");
+        program.refresh_inputs(&mut graph, &topology);
+        assert_eq!(may_delete(&graph), Some(expected), "resumed {workflow} {label}");
+    }
+}
