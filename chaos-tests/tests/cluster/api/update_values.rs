@@ -8,6 +8,7 @@ inputs:
   port: {type: integer, required: false, constraints: [{in_range: [1, 100]}]}
   zones: {type: list, item_type: string, required: false}
   peer: {type: deployment_id, required: false}
+  source: {type: blueprint_id, required: false}
   team: {type: string, required: false}
 labels: {team: {values: [{get_input: team}]}}
 node_templates: {app: {type: cloudify.nodes.Root}}
@@ -82,7 +83,7 @@ async fn optional_inputs_can_be_blank_and_can_be_cleared() {
 
     let clear = ["deployments", "update", "shop", "-i", r#"{"port": null, "team": null}"#];
     Cfy::admin(&test, "user", 1).assert_output(&clear, &["Successfully updated"]);
-    let blank = json!({"port": null, "zones": null, "peer": null, "team": null});
+    let blank = json!({"port": null, "zones": null, "peer": null, "source": null, "team": null});
     assert_eq!(api.get("/deployments/shop").await["inputs"], blank);
     assert_eq!(labels(&api).await, "");
 

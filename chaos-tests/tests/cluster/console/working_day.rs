@@ -210,6 +210,8 @@ async fn the_update_form_follows_the_selected_blueprint_and_gives_consent() {
     let stored = api.get("/deployments/app").await;
     assert_eq!(stored["inputs"]["database"]["port"], 1);
     assert_eq!(stored["labels"][0]["value"], "small");
+    let given = api.get("/deployments/app?include_given_inputs=true").await["given_inputs"].take();
+    assert_eq!(given, json!({}), "the inputs follow their defaults again");
 }
 
 #[tokio::test(flavor = "multi_thread")]

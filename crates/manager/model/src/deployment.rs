@@ -38,6 +38,10 @@ pub struct Deployment {
     pub display_name: String,
     pub description: Option<String>,
     pub inputs: Value,
+    /// The inputs as users have given them, without those that come from defaults. Only a request with
+    /// `include_given_inputs` returns this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub given_inputs: Option<Value>,
     pub outputs: Value,
     pub capabilities: Value,
     #[serde(deserialize_with = "workflows_from_list_or_map")]
@@ -163,6 +167,8 @@ pub struct CreateDeploymentOptions {
 pub struct GetDeploymentOptions {
     /// With `false`, only direct children are counted.
     pub all_sub_deployments: Option<bool>,
+    /// Adds the field `given_inputs`.
+    pub include_given_inputs: bool,
     /// Not supported if true.
     pub include_workdir: bool,
 }

@@ -34,6 +34,13 @@ pub struct DeploymentUpdate {
     pub new_blueprint_id: BlueprintId,
     pub old_inputs: Value,
     pub new_inputs: Value,
+    /// The inputs that users had given before the update. An undo passes these, and resets the others. Lists omit this
+    /// field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_given_inputs: Option<Value>,
+    /// The deployment's new name, if the update changes it. Lists omit this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_display_name: Option<String>,
     pub runtime_only_evaluation: bool,
     /// Null in lists.
     pub deployment_plan: Value,
@@ -100,7 +107,7 @@ pub struct AffectedInstances {
 pub struct StartUpdate {
     /// The default is the current blueprint.
     pub blueprint_id: Option<BlueprintId>,
-    /// The inputs that change.
+    /// The inputs that change. Inputs that were given earlier keep their values, and the others follow their defaults.
     pub inputs: JsonObject,
     /// The inputs that return to the blueprint's defaults, unless `inputs` sets them.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -10,12 +10,12 @@ use conclave_blueprint::functions::redact_secrets;
 use conclave_blueprint::{BlueprintError, ErrorClass, MemoryBudget, Plan, Text, Value as PlanValue};
 use conclave_executor::component::{ChildAction, ChildFacts, ChildPlan, parse_or_default};
 use conclave_executor::{
-    Assumptions, Audience, ChangedFiles, DeploymentData, Executor, PendingChanges, PlannedComponent, Preview,
-    ReplayableSuffix, UpdateError, preview_creation,
+    Assumptions, Audience, ChangedFiles, DeploymentData, PendingChanges, PlannedComponent, Preview, ReplayableSuffix,
+    UpdateError, preview_creation,
 };
 use conclave_model::{AffectedInstances, Deployment, DeploymentId, ErrorCode, InstanceAction, JsonObject, StartUpdate};
 use conclave_runtime::compute;
-use conclave_store::{DeploymentInfo, DeploymentRows};
+use conclave_store::{DeploymentInfo, DeploymentRows, Disconnection};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 use crate::component_blueprints::{BlueprintFiles, ChildBlueprint};
 use crate::component_ids::{Adoptions, check_new_id};
 use crate::component_settings::{Evaluator, Settings, UNKNOWN};
+use crate::on_demand_preview::{self, Disconnections};
 use crate::{Error, Result, Session};
 
 /// Limits that end the preview of a blueprint that contains itself.
@@ -65,6 +66,7 @@ struct TreeWalk<'s> {
     options: StartUpdate,
     found: TreePreview,
     adoptions: Adoptions,
+    disconnections: Disconnections,
     /// The values of the secrets that were read, which must not appear in an error.
     secret_values: Vec<Text>,
     visited: usize,
@@ -109,13 +111,19 @@ impl Session {
             },
             found: TreePreview::default(),
             adoptions: Adoptions::default(),
+            disconnections: Disconnections::default(),
             secret_values: Vec::new(),
             visited: 0,
             budget: Arc::new(MemoryBudget::for_update()),
         };
         let visited = walk.visit(&root, preview).await;
         match visited.and_then(|()| walk.adoptions.check()) {
-            Ok(()) => Ok(walk.found.without_duplicates()),
+            Ok(()) => {
+                let mut found = walk.found;
+                self.add_on_demand_removals(walk.disconnections, &mut found.affected, &mut found.possibly_affected)
+                    .await?;
+                Ok(found.without_duplicates())
+            }
             Err(error) => Err(Error {
                 message: redact_secrets(&error.message, &walk.secret_values),
                 details: Box::default(),
@@ -152,6 +160,8 @@ impl TreeWalk<'_> {
     fn visit<'a>(&'a mut self, parent: &'a Parent, preview: Preview) -> BoxFuture<'a, Result<()>> {
         async move {
             let deployment = (parent.depth > 0).then_some(parent.info.id.as_str());
+            let own = on_demand_preview::of_update(&parent.info.id, &preview, self.options.skip_uninstall);
+            self.record_disconnections(own, parent.condition.as_deref());
             for group in preview.affected {
                 self.record(deployment, &parent.info.id, group, parent.condition.as_deref())
                     .await?;
@@ -208,6 +218,7 @@ impl TreeWalk<'_> {
                 self.adoptions.record_deletion(&node.deployment);
             }
         }
+        self.record_disconnections(below.iter().map(Disconnection::from).collect(), condition);
         let reason = format!("Its deployment is deleted with the component {}.", group.node_id);
         let below = below.into_iter().map(|node| AffectedInstances {
             action: InstanceAction::Remove,
@@ -227,6 +238,13 @@ impl TreeWalk<'_> {
             }
         }
         Ok(())
+    }
+
+    fn record_disconnections(&mut self, disconnections: Vec<Disconnection>, condition: Option<&str>) {
+        match condition {
+            None => self.disconnections.certain.extend(disconnections),
+            Some(_) => self.disconnections.possible.extend(disconnections),
+        }
     }
 
     /// Records that a component's child is updated in a way that cannot be predicted.
@@ -382,7 +400,17 @@ impl TreeWalk<'_> {
             // Until it is known, an input that the child already has keeps its value.
             let mut placeholders = facts.unknown_inputs;
             placeholders.retain(|name| !facts.current_inputs.contains_key(name));
-            match preview_child_update(&child, rows.clone(), blueprint, &files, &parameters, &placeholders).await {
+            match preview_child_update(
+                session,
+                &child,
+                rows.clone(),
+                blueprint,
+                &files,
+                &parameters,
+                &placeholders,
+            )
+            .await
+            {
                 Ok(Some(planned)) if expects_update || planned.inputs != rows.deployment.inputs => {
                     self.visit_planned(&mut child, planned).await?;
                 }
@@ -398,7 +426,17 @@ impl TreeWalk<'_> {
         }
         let names = settings.volatile_inputs.join(", ");
         child.condition = Some(format!("If the input {names} of {} changes.", settings.child_id));
-        match preview_child_update(&child, rows, blueprint, &files, &parameters, &settings.volatile_inputs).await {
+        match preview_child_update(
+            session,
+            &child,
+            rows,
+            blueprint,
+            &files,
+            &parameters,
+            &settings.volatile_inputs,
+        )
+        .await
+        {
             Ok(Some(planned)) => self.visit_planned(&mut child, planned).await,
             Err(error) if error.status >= 500 => Err(error),
             Ok(None) | Err(_) => {
@@ -523,6 +561,7 @@ fn may_be_caused_by_placeholder(error: &BlueprintError, placeholders: &[String])
 
 /// Returns `None` if planning needs the value of one of the `placeholders`.
 async fn preview_child_update(
+    session: &Session,
     child: &Parent,
     rows: DeploymentRows,
     declared: &Value,
@@ -532,7 +571,10 @@ async fn preview_child_update(
 ) -> Result<Option<ChildPreview>> {
     let mut parameters = parameters.clone();
     let declared = insert_placeholders(declared.clone(), &mut parameters.inputs, placeholders)?;
-    let plan = match Executor::plan_update_of(rows, declared, parameters, child.secrets.clone(), files.clone()).await {
+    let planning = session
+        .executor
+        .plan_update_of(rows, declared, parameters, child.secrets.clone(), files.clone());
+    let plan = match planning.await {
         Err(UpdateError::Validation(error)) if may_be_caused_by_placeholder(&error, placeholders) => return Ok(None),
         Err(UpdateError::MissingConsent(refusal)) => return Err(Error::bad_request(refusal.message_for_parent)),
         planned => planned?,

@@ -1,17 +1,17 @@
-//! Computes how a deployment update changes the labels that blueprints declare. A stored label does not record its
-//! origin, so it belongs to the blueprint if the current version declares it.
+//! Computes how a deployment update changes the labels that blueprints declare. A label belongs to the blueprint if
+//! the current version declares it, and neither a user nor a group has given it.
 
 use std::collections::BTreeMap;
 
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::functions::contains_calls;
-use conclave_executor::{UpdateDeploymentRequest, UpdatePlan};
 use conclave_model::stored::{self, DeclaredLabels};
 use conclave_model::{Deployment, DeploymentGroup, Label};
-use conclave_store::{COMPONENT_LABEL, DeploymentInfo, ListQuery, PROTECTION_LABEL, TenantScope};
+use conclave_store::{COMPONENT_LABEL, DeploymentInfo, GivenValues, ListQuery, PROTECTION_LABEL, TenantScope};
 use serde_json::json;
 
 use crate::deployment_factory::evaluate_public_fields;
+use crate::deployment_updates::Version;
 use crate::labels::{CONSUMER_KEY, Labels, parse_key};
 use crate::{Error, Result, Session};
 
@@ -23,6 +23,8 @@ const KEPT_KEYS: [&str; 3] = [PROTECTION_LABEL, COMPONENT_LABEL, CONSUMER_KEY];
 pub(crate) struct LabelChanges {
     pub(crate) added: Labels,
     pub(crate) removed: Vec<Label>,
+    /// The labels that the deployment already has, and that only the new version declares.
+    pub(crate) given: Vec<Label>,
 }
 
 /// What one version of a deployment declares for one key.
@@ -34,26 +36,17 @@ struct EvaluatedKey {
 
 type EvaluatedKeys = BTreeMap<String, EvaluatedKey>;
 
-/// `old` and `new` are the labels in the plans of the two versions, with their inputs substituted.
 pub(crate) async fn changes(
     service: &Session,
-    request: &UpdateDeploymentRequest,
     deployment: &Deployment,
-    plan: &UpdatePlan,
-    [old, new]: [&DeclaredLabels; 2],
+    given: &GivenValues,
+    [old, new]: [&Version; 2],
 ) -> Result<LabelChanges> {
-    if old.0.is_empty() && new.0.is_empty() {
-        return Ok(LabelChanges::default());
-    }
-    let tenant = &request.reader.tenant;
-    let mut info = service.store.deployment_info_get(tenant, &deployment.id).await?;
-    let old = evaluate(service, &info, old).await?;
-    info.inputs = plan.inputs.clone();
-    if let Some(blueprint) = &request.parameters.blueprint_id {
-        info.blueprint = service.store.blueprint_locate(tenant, blueprint).await?;
-    }
-    let new = evaluate(service, &info, new).await?;
+    let tenant = &deployment.owner.tenant_name;
+    let old = evaluate(service, &old.info, &old.metadata.labels).await?;
+    let new = evaluate(service, &new.info, &new.metadata.labels).await?;
     let mut changes = compare(&old, new, &deployment.labels)?;
+    changes.removed.retain(|label| !given.labels.contains(label));
     if !changes.removed.is_empty() {
         for id in &deployment.deployment_groups {
             let query = ListQuery::all(TenantScope::All)
@@ -105,12 +98,14 @@ fn compare(old: &EvaluatedKeys, new: EvaluatedKeys, current: &[Label]) -> Result
         declared = declared.with_all(&labels);
     }
     let formerly_declared = Vec::from_iter(old.values().filter_map(|entry| entry.labels.as_ref().ok()));
-    let mut removed = current.to_vec();
-    removed.retain(|label| formerly_declared.iter().any(|labels| labels.contains(label)));
+    let was_declared = |label: &Label| formerly_declared.iter().any(|labels| labels.contains(label));
+    let (mut removed, mut given): (Vec<_>, Vec<_>) = current.iter().cloned().partition(was_declared);
+    given.retain(|label| declared.contains(label));
     removed.retain(|label| !declared.contains(label) && !KEPT_KEYS.contains(&label.key.as_str()));
     Ok(LabelChanges {
         added: added.without(current),
         removed,
+        given,
     })
 }
 

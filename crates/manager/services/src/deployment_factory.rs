@@ -15,7 +15,7 @@ use conclave_model::{
 };
 use conclave_runtime::clock;
 use conclave_store::COMPONENT_LABEL;
-use conclave_store::{DeploymentInfo, NewDeployment, StoreError, StoredBlueprint, TenantUser, Visibility};
+use conclave_store::{DeploymentInfo, GivenValues, NewDeployment, StoreError, StoredBlueprint, TenantUser, Visibility};
 use conclave_types::ExecutionId;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -42,7 +42,7 @@ pub(crate) struct DeploymentFactory {
     is_optimistic: bool,
 }
 
-/// The fields of a new deployment whose intrinsic functions are evaluated once, when it is created.
+/// The fields of a deployment whose intrinsic functions are evaluated when it is created or updated.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct EvaluatedFields {
@@ -203,7 +203,8 @@ impl DeploymentFactory {
         let site = non_empty(request.site_name)
             .map(|name| New::<SiteName>::parse(name.0))
             .transpose()?;
-        let requested_labels = Labels::from_request(&request.labels)?.with_stored(group_labels);
+        let given_labels = Labels::from_request(&request.labels)?;
+        let requested_labels = given_labels.clone().with_stored(group_labels);
         if request.skip_plugins_validation != Some(true) {
             self.check_plugins().await?;
         }
@@ -250,14 +251,26 @@ impl DeploymentFactory {
         let labels = requested_labels.with_declared(&declared.labels)?;
         service.check_parents(&labels).await?;
         service.check_required_capabilities(&planned.plan, &labels).await?;
-        let chosen_name = non_empty(request.display_name).or(declared.display_name);
-        let chosen_name = chosen_name.filter(|name| !name.is_empty());
+        let given_name = non_empty(request.display_name)
+            .as_deref()
+            .map(display_name)
+            .transpose()?;
+        let name = match &given_name {
+            Some(name) => name.clone(),
+            None => derived_name(id, declared.display_name)?,
+        };
         let private_owner = service.owner_of_private_parent(&labels).await?;
         let has_workflow = |name: &str| planned.plan.workflows.contains_key(name);
+        let labels = labels.created_by(username);
+        let given = GivenValues {
+            inputs: Value::Object(request.inputs),
+            display_name: given_name,
+            labels: Vec::from_iter(labels.iter().filter(|label| given_labels.contains(label)).cloned()),
+        };
         let mut new = NewDeployment {
             tenant: service.writable_tenant()?,
             id: id.to_owned(),
-            display_name: display_name(chosen_name.as_deref().unwrap_or(id))?,
+            display_name: name,
             blueprint: self.blueprint.clone(),
             visibility: private_owner.map_or(visibility, |_| Visibility::PRIVATE),
             creator: private_owner.unwrap_or(service.user_id()),
@@ -271,7 +284,8 @@ impl DeploymentFactory {
             groups: section(&planned.plan.groups),
             scaling_groups: section(&planned.plan.scaling_groups),
             site: site.map(|name| name.into_inner().0),
-            labels: labels.created_by(username),
+            labels,
+            given,
             resource_tags: info.resource_tags,
             runtime_only_evaluation: request.runtime_only_evaluation,
             create_execution: ExecutionId(Uuid::new_v4()),
@@ -323,6 +337,11 @@ pub(crate) async fn evaluate_public_fields(
         ));
     }
     Ok(evaluated.value)
+}
+
+/// Returns the name of a deployment to which no user has given one. `declared` is the blueprint's evaluated name.
+pub(crate) fn derived_name(id: &DeploymentId, declared: Option<String>) -> Result<String> {
+    display_name(non_empty(declared).as_deref().unwrap_or(id))
 }
 
 /// Validates and normalizes a deployment's display name, which may be any printable single-line string of up to 256

@@ -209,6 +209,13 @@ fn check_count(new: &[NewGroupMember]) -> Result<()> {
     Ok(())
 }
 
+/// The parts of a member's ID or name that are replaced when the group creates it.
+const PLACEHOLDERS: [&str; 5] = ["{uuid}", "{count}", "{group_id}", "{blueprint_id}", "{site_name}"];
+
+pub(crate) fn has_placeholders(text: &str) -> bool {
+    PLACEHOLDERS.iter().any(|placeholder| text.contains(placeholder))
+}
+
 /// Returns the ID and the complete settings of a new deployment in a group.
 fn with_group_defaults(
     group: &DeploymentGroup,
@@ -226,16 +233,9 @@ fn with_group_defaults(
                 "new_deployments: an id, display_name or site_name exceeds the limit of {TEMPLATE_BYTES_MAX} bytes"
             )));
         }
-        let parts = [
-            ("{uuid}", &*unique),
-            ("{count}", &*count),
-            ("{group_id}", &*group.id),
-            ("{blueprint_id}", factory.blueprint()),
-            ("{site_name}", &*site),
-        ];
-        Ok(parts
-            .iter()
-            .fold(template, |text, (name, value)| text.replace(name, value)))
+        let values = [&*unique, &*count, &*group.id, factory.blueprint(), &*site];
+        let replacements = PLACEHOLDERS.iter().zip(values);
+        Ok(replacements.fold(template, |text, (name, value)| text.replace(name, value)))
     };
     let declared = factory.declared_settings();
     let template = match (non_empty(member.id), declared.id_template) {
@@ -250,8 +250,10 @@ fn with_group_defaults(
     };
     let defaults = group.default_inputs.as_object().cloned().unwrap_or_default();
     settings.inputs = defaults.into_iter().chain(settings.inputs).collect();
+    // A filled template counts as a given name, because an update could not generate it again.
+    let name_template = declared.display_name.as_str().filter(|name| has_placeholders(name));
     settings.display_name = non_empty(settings.display_name)
-        .or_else(|| declared.display_name.as_str().map(str::to_owned))
+        .or(name_template.map(str::to_owned))
         .map(fill)
         .transpose()?;
     Ok((New::parse(fill(template)?)?, settings))

@@ -5,19 +5,19 @@ use std::collections::HashMap;
 use conclave_auth::Permission;
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::deployment::evaluate_settings;
-use conclave_executor::{ExecutionGroupRequest, UpdateDeploymentRequest, UpdatePlan};
+use conclave_executor::{ExecutionGroupRequest, Executor, UpdateDeploymentRequest, UpdatePlan};
 use conclave_model::stored::{self, PlanMetadata};
 use conclave_model::{
     Deployment, DeploymentId, DeploymentUpdate, ErrorCode, NodeInstance, NodeInstanceId, StartUpdate, Strictness,
     TenantName, UpdateId,
 };
-use conclave_store::{COMPONENT_LABEL, SideEffects, WritableResource};
+use conclave_store::{COMPONENT_LABEL, DeploymentInfo, SideEffects, StoreError, WritableResource};
 use conclave_types::ALLOW_REINSTALL_LABEL;
 use uuid::Uuid;
 
 use crate::component_preview::{TreePreview, uninstalled_instances};
 use crate::deployment_factory::read_section;
-use crate::{Error, Result, Session, declared_labels, default_schedules, input_references};
+use crate::{Error, Result, Session, declared_labels, declared_name, default_schedules, input_references};
 
 /// An update that has passed all validation.
 struct PlannedUpdate {
@@ -26,6 +26,13 @@ struct PlannedUpdate {
     plan: UpdatePlan,
     side_effects: SideEffects,
     preview: TreePreview,
+}
+
+/// A deployment before or after an update, as the functions in its labels and its name see it.
+pub(crate) struct Version {
+    pub(crate) info: DeploymentInfo,
+    /// What the blueprint declares, with the inputs substituted.
+    pub(crate) metadata: PlanMetadata,
 }
 
 impl Session {
@@ -50,8 +57,25 @@ impl Session {
     /// Returns an update with its plan. Lists omit the plan, because it is as large as the deployment.
     pub async fn update_get(&self, id: UpdateId) -> Result<DeploymentUpdate> {
         let mut update: DeploymentUpdate = self.read(&id).await?;
-        (update.deployment_plan, update.labels_to_delete) = self.store.update_plan_get(&id).await?;
+        let details = self.store.update_details_get(&id).await?;
+        update.deployment_plan = details.plan;
+        update.labels_to_delete = details.former_labels;
+        update.new_display_name = details.new_display_name;
+        update.old_given_inputs = match details.old_given_inputs {
+            Some(recorded) => Some(recorded),
+            None => Some(self.infer_old_given_inputs(&update).await?),
+        };
         Ok(update)
+    }
+
+    async fn infer_old_given_inputs(&self, update: &DeploymentUpdate) -> Result<serde_json::Value> {
+        let tenant = &update.owner.tenant_name;
+        match self.store.blueprint_plan_get(tenant, &update.old_blueprint_id).await {
+            Ok(plan) if plan.is_object() => Ok(Executor::infer_old_given_inputs(update, plan).await?),
+            // Without the old blueprint, no input is known to come from a default.
+            Ok(_) | Err(StoreError::NotFound(_)) => Ok(update.old_inputs.clone()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Updates the deployments of a group, each in its own execution. A deployment that cannot be updated gets an
@@ -131,17 +155,21 @@ impl Session {
         }
         self.authorize_policy_changes(&current, plan.plan()).await?;
         reject_invalid_policy_inputs(plan.plan(), &current.inputs, &plan.inputs)?;
-        input_references::check(self, &request.reader, &plan.references).await?;
-        let metadata: PlanMetadata = stored::read(plan.plan());
-        let side_effects = Box::pin(self.side_effects(&request, &current, &plan, &metadata)).await?;
-        if plan.inputs != current.inputs {
-            self.record_sent_secrets(&request.deployment, &plan.inputs).await?;
-        }
         let blueprint = request
             .parameters
             .blueprint_id
             .as_ref()
             .unwrap_or(&current.blueprint_id);
+        if *blueprint == current.blueprint_id {
+            // These values were accepted earlier, so the deletion of a resource that they name must not block updates.
+            let is_unchanged = |name: &str| plan.inputs.get(name) == current.inputs.get(name);
+            plan.references.retain(|reference| !is_unchanged(&reference.name));
+        }
+        input_references::check(self, &request.reader, &plan.references).await?;
+        let side_effects = Box::pin(self.side_effects(&request, &current, &plan)).await?;
+        if plan.inputs != current.inputs {
+            self.record_sent_secrets(&request.deployment, &plan.inputs).await?;
+        }
         if current.labels.iter().any(|label| label.key == COMPONENT_LABEL) {
             let mut child = self
                 .store
@@ -171,30 +199,56 @@ impl Session {
         })
     }
 
-    /// Returns an update's changes to the labels and schedules that blueprints declare. `new` belongs to `plan`.
+    /// Returns an update's changes to the name, labels and schedules that blueprints declare.
     async fn side_effects(
         &self,
         request: &UpdateDeploymentRequest,
         current: &Deployment,
         plan: &UpdatePlan,
-        new: &PlanMetadata,
     ) -> Result<SideEffects> {
         let tenant = &request.reader.tenant;
-        let old = self.current_metadata(tenant, current).await?;
-        let changes = declared_labels::changes(self, request, current, plan, [&old.labels, &new.labels]).await?;
+        let [old, new] = self.versions(request, current, plan).await?;
+        let given = self.store.given_record_get(tenant, &current.id).await?.values;
+        let changes = declared_labels::changes(self, current, &given, [&old, &new]).await?;
         self.check_parents(&changes.added).await?;
         let labels = changes.added.created_by(self.username());
         self.store
             .deployment_parents_check(tenant, &current.id, &labels)
             .await?;
         let (schedules, former_schedules) =
-            default_schedules::changes(self, request, current, &old.deployment_settings, new).await?;
+            default_schedules::changes(self, request, current, &old.metadata.deployment_settings, &new.metadata)
+                .await?;
         Ok(SideEffects {
             labels,
             former_labels: changes.removed,
+            given_labels: changes.given,
+            rename: declared_name::change(self, current, &given, [&old, &new]).await?,
             schedules,
             former_schedules,
         })
+    }
+
+    /// Returns a deployment before and after an update.
+    async fn versions(
+        &self,
+        request: &UpdateDeploymentRequest,
+        current: &Deployment,
+        plan: &UpdatePlan,
+    ) -> Result<[Version; 2]> {
+        let tenant = &request.reader.tenant;
+        let mut info = self.store.deployment_info_get(tenant, &current.id).await?;
+        // A new deployment has no name yet when these functions are evaluated.
+        info.display_name = current.id.to_string();
+        let old = Version {
+            info: info.clone(),
+            metadata: self.current_metadata(tenant, current).await?,
+        };
+        info.inputs = plan.inputs.clone();
+        if let Some(blueprint) = &request.parameters.blueprint_id {
+            info.blueprint = self.store.blueprint_locate(tenant, blueprint).await?;
+        }
+        let metadata = stored::read(plan.plan());
+        Ok([old, Version { info, metadata }])
     }
 
     /// Returns the labels and settings that a deployment's blueprint declares for its current inputs.

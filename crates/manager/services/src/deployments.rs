@@ -42,6 +42,9 @@ impl Session {
                 .await?;
             (deployment.sub_environments_count, deployment.sub_services_count) = counts;
         }
+        if options.include_given_inputs {
+            deployment.given_inputs = Some(self.executor.given_inputs(&deployment).await?);
+        }
         add_protection_marker(&mut deployment.labels);
         Ok(deployment)
     }

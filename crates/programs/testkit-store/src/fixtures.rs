@@ -1,6 +1,6 @@
 //! Test data that the tests of several crates share.
 
-use conclave_store::{NewDeployment, Visibility};
+use conclave_store::{GivenValues, NewDeployment, Visibility};
 use conclave_types::ExecutionId;
 use serde_json::json;
 use uuid::Uuid;
@@ -25,6 +25,7 @@ pub fn new_deployment(tenant: &str, id: &str, blueprint: &str) -> NewDeployment 
         workflows: json!({}),
         groups: json!({}),
         scaling_groups: json!({}),
+        given: GivenValues::default(),
         site: None,
         labels: Vec::new(),
         resource_tags: json!({}),

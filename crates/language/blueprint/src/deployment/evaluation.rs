@@ -102,6 +102,34 @@ pub fn evaluate_settings(plan: &Plan, inputs: Map, runtime_only: bool) -> Result
     Ok(settings)
 }
 
+/// Evaluates single values outside any node, with the same inputs.
+pub(super) struct ValueEvaluator<'p>(PlanEvaluator<'p>);
+
+impl<'p> ValueEvaluator<'p> {
+    pub(super) fn new(plan: &'p Plan, inputs: Map, runtime_only: bool) -> Self {
+        Self(PlanEvaluator::new(&plan.nodes, inputs, runtime_only))
+    }
+
+    /// Returns whether two values are equal, before or after their evaluation. A value that fails equals only itself.
+    pub(super) fn have_same_result(&mut self, first: &Value, second: &Value) -> bool {
+        if first == second {
+            return true;
+        }
+        let site = CallSite {
+            scope: Scope::Section("inputs"),
+            context: &PlanContext::Global,
+            location: &ValuePath::Root(&["inputs"]),
+            depth: 0,
+            in_place: true,
+        };
+        let pair = Map::from_iter([("first", first.clone()), ("second", second.clone())]);
+        match self.0.evaluate_entries(&pair, &site) {
+            Ok(Some(results)) => results.get("first") == results.get("second"),
+            Ok(None) | Err(_) => false,
+        }
+    }
+}
+
 struct Evaluation<'p> {
     evaluator: PlanEvaluator<'p>,
     call_free: CallFreeCache,

@@ -84,11 +84,11 @@ pub fn accepts_null(schema: &Map) -> bool {
     matches_type && check_value("", schema, &Value::Null, None).is_ok()
 }
 
-/// Returns the stored inputs that a deployment keeps in an update to `plan`. It loses the inputs that `plan` does not
+/// Returns the given inputs that a deployment keeps in an update to `plan`. It loses the inputs that `plan` does not
 /// declare. A blank input that `plan` no longer allows to be blank counts as not given, so it gets its default.
-pub fn kept_inputs(plan: &Plan, stored: &Map) -> Map {
+pub fn kept_inputs(plan: &Plan, given: &Map) -> Map {
     let mut kept = Map::new();
-    for (name, value) in stored.iter() {
+    for (name, value) in given.iter() {
         let Some(schema) = plan.inputs.get(name) else { continue };
         if !value.is_null() || schema.as_map().is_none_or(accepts_null) {
             kept.insert(name.clone(), value.clone());
@@ -122,7 +122,7 @@ fn reject_missing_and_unknown(plan: &Plan, missing: &[&Text], values: &Map) -> R
 
 /// Converts a string to a number or boolean if the type requires one and the string can be parsed. Otherwise returns
 /// the value unchanged.
-fn coerce(value: Value, type_name: Option<&str>) -> Value {
+pub(super) fn coerce(value: Value, type_name: Option<&str>) -> Value {
     let Value::String(text) = &value else { return value };
     let coerced = match type_name {
         Some("integer") => parse_integer(text),

@@ -4,6 +4,7 @@
 mod constraints;
 mod dependencies;
 mod evaluation;
+mod given_inputs;
 mod inputs;
 mod secrets;
 
@@ -15,6 +16,7 @@ use crate::{BlueprintError, Map, MemoryBudget, Plan, Text, Value};
 pub use constraints::{EntitySearch, check_value};
 pub use dependencies::Dependency;
 pub use evaluation::{PlanSettings, evaluate_settings};
+pub use given_inputs::infer_given_inputs;
 pub use inputs::{accepts_null, kept_inputs};
 
 /// The memory of a stored reference to another deployment.

@@ -3,6 +3,7 @@
 mod changed_files;
 mod changed_inputs;
 mod components;
+mod given_inputs;
 mod outcome;
 mod plan;
 mod plugins;
@@ -57,6 +58,7 @@ struct UpdateParameters {
 /// Planning time grows with the deployment's size, so planning must not block an async worker thread.
 async fn plan_in_background(
     rows: DeploymentRows,
+    given_inputs: Value,
     declared: Value,
     settings: StartUpdate,
     secrets: HashSet<String>,
@@ -68,7 +70,7 @@ async fn plan_in_background(
         update_id: String::new(),
         plugins_update_id,
     };
-    let work = move || plan::build_update_plan(&rows, &declared, &parameters, &secrets, &files);
+    let work = move || plan::build_update_plan(&rows, &given_inputs, &declared, &parameters, &secrets, &files);
     conclave_runtime::compute(work).await.map_err(internal_error)?
 }
 
@@ -92,15 +94,20 @@ impl Executor {
         };
         let secrets = store.secret_keys(reader).await?;
         let files = self.changed_files(&rows, &reader.tenant, blueprint).await?;
-        plan_in_background(
+        let given_inputs = self.given_inputs(&rows.deployment).await?;
+        let planning = plan_in_background(
             rows,
+            given_inputs,
             declared,
             request.parameters.clone(),
             secrets,
             files,
             request.plugins_update,
-        )
-        .await
+        );
+        match planning.await {
+            Err(error) => Err(Box::pin(self.with_consenting_command(request, error)).await),
+            planned => planned,
+        }
     }
 
     /// Compares the files of a deployment's blueprint with those of another stored blueprint.
@@ -137,13 +144,15 @@ impl Executor {
     /// # Errors
     /// See [`UpdateError`].
     pub async fn plan_update_of(
+        &self,
         rows: DeploymentRows,
         declared: Value,
         parameters: StartUpdate,
         secrets: HashSet<String>,
         files: ChangedFiles,
     ) -> Result<UpdatePlan, UpdateError> {
-        plan_in_background(rows, declared, parameters, secrets, files, None).await
+        let given_inputs = self.given_inputs(&rows.deployment).await?;
+        plan_in_background(rows, given_inputs, declared, parameters, secrets, files, None).await
     }
 
     /// Stores a planned update and returns its ID. Unless it is a preview, some manager then runs it.

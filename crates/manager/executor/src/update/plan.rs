@@ -52,6 +52,7 @@ impl UpdatePlan {
 /// Plans an update. `declared` is the new blueprint's plan.
 pub(super) fn build_update_plan(
     rows: &DeploymentRows,
+    old_given_inputs: &Value,
     declared: &Value,
     workflow_parameters: &UpdateParameters,
     secrets: &HashSet<String>,
@@ -67,7 +68,11 @@ pub(super) fn build_update_plan(
             .iter()
             .any(|label| label.key == conclave_store::COMPONENT_LABEL),
     );
-    let mut evaluated = evaluated_plan(rows, &declared, parameters, &assumed)?;
+    let given_inputs = new_given_inputs(old_given_inputs, &declared, parameters);
+    let runtime_only_evaluation = parameters
+        .runtime_only_evaluation
+        .unwrap_or(deployment.runtime_only_evaluation);
+    let mut evaluated = evaluated_plan(&declared, &given_inputs, runtime_only_evaluation, &assumed)?;
     // Every deployment must be updatable, so a large plan is reduced to the parts that count when one is created.
     let is_large = MemoryBudget::for_plan("the plan").charge_value(&evaluated).is_err();
     if is_large {
@@ -138,6 +143,7 @@ pub(super) fn build_update_plan(
     let relationships = changes.interim_relationships()?;
     let topology = interim_topology(rows, &nodes, &added, &relationships).map_err(internal_error)?;
     let mut end = changes.end(&nodes, rows, &plan)?;
+    end.given_inputs = PlanValue::from(given_inputs).to_json();
     let program = Program::update(json!(workflow_parameters));
     let mut pending = BTreeMap::new();
     let mut installed = BTreeMap::new();
@@ -146,6 +152,7 @@ pub(super) fn build_update_plan(
     if workflow_parameters.plugins_update_id.is_none() {
         let declared = difference.clone();
         difference.add_pending_changes(&topology);
+        difference.postpone_installs(&topology);
         steps.extend(pending_steps(&declared, &difference, &topology));
         installed = installed_values(rows, &topology, &plan_json["inputs"])?;
         pending = program.pending_changes(&topology, &difference, &installed);
@@ -158,9 +165,6 @@ pub(super) fn build_update_plan(
     let forecast = program.forecast(&topology, &effects)?;
     steps.extend(file_steps(&effects.difference, &forecast));
     let pending = describe_pending(&pending, |id| topology.node_of(id));
-    let runtime_only_evaluation = parameters
-        .runtime_only_evaluation
-        .unwrap_or(deployment.runtime_only_evaluation);
     Ok(UpdatePlan {
         preview: preview_update(&plan, rows, forecast, pending),
         references: assumed.into_references(),
@@ -188,6 +192,7 @@ pub(super) fn build_update_plan(
                 steps: serde_json::to_value(steps).map_err(internal_error)?,
                 node_instances: serde_json::to_value(&modification).map_err(internal_error)?,
                 plan: plan_json,
+                old_given_inputs: old_given_inputs.clone(),
             },
         },
     })
@@ -252,25 +257,28 @@ fn stored_nodes(rows: &DeploymentRows) -> Result<Vec<Node>, UpdateError> {
     Ok(stored.nodes)
 }
 
-/// Returns the new blueprint's plan with the deployment's inputs.
-fn evaluated_plan(
-    rows: &DeploymentRows,
-    declared: &Plan,
-    parameters: &StartUpdate,
-    surroundings: &dyn ManagerLookup,
-) -> Result<Plan, UpdateError> {
-    let mut inputs = kept_inputs(declared, &plan_map(&rows.deployment.inputs));
+/// Returns the inputs that users have given, including those of this update. All others get their defaults again.
+fn new_given_inputs(old: &Value, declared: &Plan, parameters: &StartUpdate) -> Map {
+    let mut inputs = kept_inputs(declared, &plan_map(old));
     for name in &parameters.reset_inputs {
         inputs.remove(name.as_str());
     }
     for (name, value) in &parameters.inputs {
         inputs.insert(name.as_str(), PlanValue::from(value));
     }
+    inputs
+}
+
+/// Returns the plan of a new deployment with these inputs.
+fn evaluated_plan(
+    declared: &Plan,
+    given_inputs: &Map,
+    runtime_only: bool,
+    surroundings: &dyn ManagerLookup,
+) -> Result<Plan, UpdateError> {
     let request = DeploymentRequest {
-        inputs,
-        runtime_only: parameters
-            .runtime_only_evaluation
-            .unwrap_or(rows.deployment.runtime_only_evaluation),
+        inputs: given_inputs.clone(),
+        runtime_only,
         auto_correct: true,
         taken_ids: Vec::new(),
     };
@@ -512,7 +520,7 @@ impl<'i> InstanceChanges<'i> {
             removed_instances: self.removed.iter().map(|id| (*id).to_owned()).collect(),
             nodes: relationships,
             instances: kept.map(instance).collect::<Result<_, UpdateError>>()?,
-            pending: Value::Null,
+            ..UpdateEnd::default()
         })
     }
 }

@@ -129,7 +129,8 @@ async fn get(
     fields: GetOptions,
 ) -> Result<Rendered<Deployment>> {
     let include = Include::of::<Deployment>(fields._include.as_deref())?;
-    let has_options = options.include_workdir || options.all_sub_deployments == Some(false);
+    let has_options =
+        options.include_workdir || options.include_given_inputs || options.all_sub_deployments == Some(false);
     // The service adds the availability of the workflows, and the marker of the deletion protection.
     let json = if include.omits(&["workflows", "labels"]) && !has_options {
         object::stored_fields::<Deployment>(session, id, &include).await?

@@ -37,7 +37,7 @@ pub(super) const FIELDS: &[Exemption] = &[
     },
     Exemption {
         fields: "labels labels_to_create labels_to_delete site_name display_name deployment_display_name \
-                 deployment_name",
+                 deployment_name new_display_name",
         reason: "Lists are searched by them, and clients write them back. A function cannot put a protected secret \
                  there.",
     },
@@ -60,8 +60,8 @@ pub(super) const FIELDS: &[Exemption] = &[
 
 /// Fields whose own keys are not masked. Their values are.
 pub(super) const KEYS: &[Exemption] = &[Exemption {
-    fields: "inputs old_inputs new_inputs outputs capabilities properties operations groups scaling_groups \
-             Operation.parameters deployment_plan",
+    fields: "inputs given_inputs old_inputs old_given_inputs new_inputs outputs capabilities properties operations \
+             groups scaling_groups Operation.parameters deployment_plan",
     reason: "The blueprint or the manager declares the keys, and clients look values up by them.",
 }];
 

@@ -3,11 +3,14 @@
 pub(crate) mod ancestry;
 pub(crate) mod children;
 pub(crate) mod dependencies;
+pub(crate) mod dependents;
 pub(crate) mod deployment_groups;
 pub(crate) mod evaluation;
+pub(crate) mod given_values;
 pub(crate) mod health_records;
 pub(crate) mod modifications;
 pub(crate) mod node_instances;
+pub(crate) mod on_demand;
 pub(crate) mod protection;
 pub(crate) mod rollbacks;
 mod update_labels;
@@ -22,13 +25,17 @@ use crate::catalog::file_cleanups::{ResourceWithFiles, pending_cleanup_error, pe
 use crate::catalog::sites::assign_site;
 use crate::connection::{INSERT_BATCH_SIZE, Transaction};
 use crate::deployments::ancestry::{reject_parent_cycle, reject_parent_cycle_of_new};
-use crate::deployments::dependencies::{NewDependency, insert_dependencies, reject_if_depended_on};
+use crate::deployments::dependencies::{NewDependency, insert_dependencies};
+use crate::deployments::dependents::Interruption;
 use crate::deployments::deployment_groups::join_default_group;
+use crate::deployments::given_values::{GivenValues, insert_given_values, record_change};
+use crate::executions::admission::requesters;
 use crate::executions::events::insert_system_execution;
 use crate::executions::execution_ownership::{ClaimedExecution, fence};
 use crate::executions::execution_states::ENDED;
 use crate::executions::schedules::{ScheduleSpec, insert_schedule};
 use crate::executions::stopping::WAITS_FOR_SPACE;
+use crate::references::{lock_new_parents, reject_if_parent_in_update};
 use crate::users::access::{check_visibility_not_wider, id_conflict, id_conflict_sql, row_visible_condition};
 use crate::{Resource, Store, StoreError, Visibility, WritableResource, WritableTenant};
 
@@ -60,6 +67,8 @@ pub struct NewDeployment {
     pub groups: Value,
     /// See [`Self::inputs`].
     pub scaling_groups: Value,
+    /// What the request has given, as opposed to what the blueprint has added.
+    pub given: GivenValues,
     /// Site name.
     pub site: Option<String>,
     /// Labels in API format.
@@ -195,14 +204,12 @@ impl Store {
         if let Some(labels) = &change.labels {
             let lock = "SELECT FROM deployments WHERE tenant_name = $1 AND id = $2 FOR NO KEY UPDATE";
             transaction.write(lock, &[&target.tenant(), &target.id()]).await?;
-            reject_parent_cycle(
-                &transaction,
-                target.tenant(),
-                &serde_json::json!(labels),
-                &[target.id().to_string()],
-            )
-            .await?;
+            let labels = serde_json::json!(labels);
+            let child = [target.id().to_string()];
+            lock_new_parents(&transaction, target.tenant(), &labels, &child).await?;
+            reject_parent_cycle(&transaction, target.tenant(), &labels, &child).await?;
         }
+        record_change(&transaction, target, change).await?;
         let sql = "UPDATE deployments SET display_name = coalesce($4, display_name),
                 labels = CASE
                     WHEN $3::jsonb IS NULL THEN labels
@@ -286,7 +293,17 @@ impl Store {
             )));
         }
         if !force {
-            reject_if_depended_on(&transaction, (row_id, target.id()), &target.reader().user, None, false).await?;
+            reject_if_parent_in_update(&transaction, target.reader(), id).await?;
+            let deletion = Interruption {
+                deployment_row: row_id,
+                deployment: target.id(),
+                user: &target.reader().user,
+                workflow: None,
+                with_children: false,
+                requesters: &requesters(&transaction, target).await?,
+                group: None,
+            };
+            deletion.reject_if_depended_on(&transaction).await?;
         }
         let live = "SELECT string_agg(id, ', ') FROM node_instances
             WHERE deployment_row_id = $1 AND state NOT IN ('uninitialized', 'deleted')";
@@ -348,8 +365,9 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
         requested => requested,
     };
     check_visibility_not_wider(&new.id, visibility, ("blueprint", &new.blueprint), blueprint_visibility)?;
-    // The children of a deployment that was deleted by force still name its ID.
     let labels = serde_json::json!(new.labels);
+    lock_new_parents(transaction, new.tenant.name(), &labels, &[new.id.to_string()]).await?;
+    // The children of a deployment that was deleted by force still name its ID.
     reject_parent_cycle_of_new(transaction, new.tenant.name(), &labels, &new.id).await?;
     let insert = "INSERT INTO deployments (tenant_name, id, display_name, blueprint_row_id, visibility, created_by,
             description, inputs, outputs, capabilities, workflows, groups, scaling_groups, labels,
@@ -391,6 +409,7 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
         .map_err(describe_conflict)?;
     let deployment_row: i64 = row.get(0);
     reject_unavailable_id(transaction, new).await?;
+    insert_given_values(transaction, deployment_row, &new.given).await?;
     if let Some(site) = &new.site {
         assign_site(
             transaction,

@@ -21,6 +21,8 @@ struct LabelChanges {
     to_delete: Vec<Label>,
     /// The deployment's labels when the update started.
     at_start: Vec<Label>,
+    /// The present labels of the deployment's groups, which may have changed during the update.
+    of_groups: Vec<Label>,
 }
 
 fn contains(labels: &[Label], label: &Label) -> bool {
@@ -48,6 +50,7 @@ impl LabelChanges {
                 removed.retain(|label| label.key != PROTECTION_LABEL && !contains(&self.at_start, label));
             }
         }
+        removed.retain(|label| !contains(&self.of_groups, label));
         labels.retain(|label| !contains(&removed, label));
         added.retain(|label| !contains(labels, label));
         labels.extend(added);
@@ -62,7 +65,10 @@ pub(super) async fn apply_label_changes(
     stage: UpdateStage,
 ) -> Result<(), StoreError> {
     let sql = "SELECT d.row_id, d.labels, u.labels_to_create, u.before #> '{deployment,labels}' AS at_start,
-            coalesce(u.plan -> 'labels_to_delete', '[]') AS labels_to_delete
+            coalesce(u.plan -> 'labels_to_delete', '[]') AS labels_to_delete,
+            (SELECT coalesce(jsonb_agg(label), '[]') FROM deployment_group_members m
+                JOIN deployment_groups g ON g.row_id = m.group_row_id CROSS JOIN jsonb_array_elements(g.labels) label
+                WHERE m.deployment_row_id = d.row_id) AS of_groups
         FROM deployment_updates u JOIN deployments d ON d.row_id = u.deployment_row_id WHERE u.execution_id = $1";
     let row = transaction.read_one(sql, &[&claim.id.0]).await?;
     let labels_in = |column: &str| row.get::<_, Json<Vec<Label>>>(column).0;
@@ -70,6 +76,7 @@ pub(super) async fn apply_label_changes(
         to_create: labels_in("labels_to_create"),
         to_delete: labels_in("labels_to_delete"),
         at_start: labels_in("at_start"),
+        of_groups: labels_in("of_groups"),
     };
     let current = labels_in("labels");
     let mut labels = current.clone();
@@ -106,6 +113,7 @@ mod tests {
             to_create: labels("env=prod csys-allow-reinstall=all csys-deletion-protection=true"),
             to_delete: labels("env=test tier=front"),
             at_start: labels("env=test tier=front"),
+            of_groups: Vec::new(),
         };
         let mut started = changes.at_start.clone();
         changes.apply(UpdateStage::Start, &mut started);

@@ -9,11 +9,13 @@ use uuid::Uuid;
 use crate::connection::Transaction;
 use crate::deployments::ancestry::{reject_parent_cycle, remove_cyclic_parents};
 use crate::deployments::dependencies::{NewDependency, insert_dependencies};
+use crate::deployments::given_values::{record_inputs, record_labels};
 use crate::deployments::modifications::reconcile_instance_counts;
 use crate::deployments::update_labels::{UpdateStage, apply_label_changes};
 use crate::deployments::{insert_instances, lock_claimed_deployment, lock_deployment, put_nodes};
 use crate::executions::execution_ownership::ClaimedExecution;
 use crate::executions::{NewExecution, insert_execution};
+use crate::references::lock_update_references;
 use crate::{NewInstance, NewNode, Store, StoreError, WritableResource};
 
 /// SQL for the system properties in which an instance keeps the changes that an update has skipped.
@@ -42,24 +44,45 @@ pub struct NewUpdate {
     pub new_inputs: Value,
     /// Whether intrinsic functions are only evaluated on demand.
     pub runtime_only_evaluation: bool,
-    /// Changes to labels and schedules.
+    /// Changes to the name, the labels and the schedules.
     pub side_effects: SideEffects,
     /// The plugins update that this update belongs to.
     pub plugins_update: Option<Uuid>,
     pub planned: PlannedChanges,
 }
 
-/// An update's changes to the labels and schedules that a blueprint declares for its deployments, in API format.
+/// An update's changes to the name, labels and schedules that a blueprint declares for its deployments, in API format.
 #[derive(Debug, Clone, Default)]
 pub struct SideEffects {
     /// Labels that are added.
     pub labels: Vec<Label>,
     /// Labels that are removed. They are stored in the update's plan, under `labels_to_delete`.
     pub former_labels: Vec<Label>,
+    /// Labels that the deployment had before a blueprint declared them. They are recorded as given.
+    pub given_labels: Vec<Label>,
+    pub rename: Option<Rename>,
     /// Schedules that are created when the update succeeds.
     pub schedules: Vec<Value>,
     /// IDs of the schedules that are deleted when the update succeeds.
     pub former_schedules: Vec<String>,
+}
+
+/// A change of the display name. It has no effect if a user renames the deployment first.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rename {
+    pub from: String,
+    pub to: String,
+}
+
+/// The parts of an update that lists omit.
+#[derive(Debug, Clone)]
+pub struct UpdateDetails {
+    /// The plan that the update applies to its deployment.
+    pub plan: Value,
+    pub former_labels: Vec<Label>,
+    /// Version 0.6 does not store these inputs.
+    pub old_given_inputs: Option<Value>,
+    pub new_display_name: Option<String>,
 }
 
 /// The description of an update that is shown to users.
@@ -71,6 +94,8 @@ pub struct PlannedChanges {
     pub steps: Value,
     /// Lists of the instances that are added, are removed, or gain or lose relationships.
     pub node_instances: Value,
+    /// The given inputs before the update, to which an undo returns.
+    pub old_given_inputs: Value,
 }
 
 /// The state of a deployment during an update: the added parts already exist, and the removed parts still exist.
@@ -108,6 +133,8 @@ pub struct UpdateEnd {
     /// The skipped changes, as system properties by instance. They replace those of all earlier updates, unless this is
     /// null.
     pub pending: Value,
+    /// The given inputs after the update. Null leaves the deployment's record as it is.
+    pub given_inputs: Value,
 }
 
 impl UpdateEnd {
@@ -120,6 +147,7 @@ impl UpdateEnd {
             "nodes": kept(&self.nodes),
             "instances": kept(&self.instances),
             "pending": self.pending,
+            "given_inputs": self.given_inputs,
         })
     }
 }
@@ -136,6 +164,14 @@ pub struct StoredUpdate {
 /// components and shared resources have recorded.
 const IS_FUNCTION_DEPENDENCY: &str = "dependency_creator LIKE '%.get_capability'";
 
+/// Gives the deployment the name that the update of the execution `$1` derives, unless a user has renamed it.
+const RENAME: &str = "UPDATE deployments d SET display_name = u.new_display_name FROM deployment_updates u
+    WHERE u.execution_id = $1 AND d.row_id = u.deployment_row_id AND d.display_name = u.old_display_name";
+/// Reverses [`RENAME`], unless a user has renamed the deployment.
+const UNDO_RENAME: &str = "UPDATE deployments d SET display_name = u.before #>> '{deployment,display_name}'
+    FROM deployment_updates u
+    WHERE u.execution_id = $1 AND d.row_id = u.deployment_row_id AND d.display_name = u.new_display_name";
+
 impl Store {
     /// Stores an update with the execution that performs it, or a preview if there is no execution.
     ///
@@ -146,15 +182,19 @@ impl Store {
         let transaction = client.transaction().await?;
         let deployment = lock_deployment(&transaction, new.deployment.tenant(), new.deployment.id()).await?;
         if let Some(execution) = execution {
+            lock_update_references(&transaction, new).await?;
             insert_execution(&transaction, execution).await?;
         }
         let state = execution.map_or("preview", |_| "updating");
         let sql = "INSERT INTO deployment_updates (id, deployment_row_id, execution_id, state, created_by,
                 old_blueprint_id, new_blueprint_id, old_inputs, new_inputs, runtime_only_evaluation, labels_to_create,
                 plan, steps, node_instances,
-                dependents, schedules_to_create, schedules_to_delete)
+                dependents, schedules_to_create, schedules_to_delete, old_given_inputs, old_display_name,
+                new_display_name)
             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11,
-                $12::jsonb || jsonb_build_object('labels_to_delete', $18::jsonb), $13, $14, $15, $16, $17)";
+                $12::jsonb || jsonb_build_object('labels_to_delete', $18::jsonb), $13, $14, $15, $16, $17,
+                $19, $20, $21)";
+        let rename = new.side_effects.rename.as_ref();
         let dependents = dependents(&transaction, deployment).await?;
         transaction
             .write(
@@ -178,9 +218,15 @@ impl Store {
                     &Json(&new.side_effects.schedules),
                     &Json(&new.side_effects.former_schedules),
                     &Json(&new.side_effects.former_labels),
+                    &new.planned.old_given_inputs,
+                    &rename.map(|rename| &rename.from),
+                    &rename.map(|rename| &rename.to),
                 ],
             )
             .await?;
+        if execution.is_some() {
+            record_labels(&transaction, deployment, &new.side_effects.given_labels).await?;
+        }
         if let (Some(plugins_update_id), Some(execution)) = (new.plugins_update, execution) {
             let part = "UPDATE plugins_update_parts SET execution_id = $3
                 WHERE plugins_update_id = $1 AND deployment_row_id = $2 AND execution_id IS NULL AND refusal IS NULL";
@@ -195,19 +241,24 @@ impl Store {
         transaction.commit().await
     }
 
-    /// Returns the plan that an update applies to its deployment, and the labels that it removes.
+    /// Returns the parts of an update that lists omit.
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the update does not exist.
-    pub async fn update_plan_get(&self, id: &UpdateId) -> Result<(Value, Vec<Label>), StoreError> {
+    pub async fn update_details_get(&self, id: &UpdateId) -> Result<UpdateDetails, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT CASE WHEN plan ? 'labels_to_delete' THEN plan - 'labels_to_delete' ELSE plan END,
-                coalesce(plan -> 'labels_to_delete', '[]')
+                coalesce(plan -> 'labels_to_delete', '[]'), old_given_inputs, new_display_name
             FROM deployment_updates WHERE id = $1";
         let row = client.read_opt(sql, &[&id]).await?;
         let row = row.ok_or_else(|| StoreError::not_found("DeploymentUpdate", id))?;
         let Json(former_labels) = row.get(1);
-        Ok((row.get(0), former_labels))
+        Ok(UpdateDetails {
+            plan: row.get(0),
+            former_labels,
+            old_given_inputs: row.get("old_given_inputs"),
+            new_display_name: row.get("new_display_name"),
+        })
     }
 
     /// Returns the blueprints that a deployment had before its updates, and that still exist.
@@ -247,11 +298,13 @@ impl Store {
         let transaction = client.transaction().await?;
         lock_claimed_deployment(&transaction, claim).await?;
         reject_outdated_update(&transaction, claim.id).await?;
+        reject_outdated_settings(&transaction, claim, &start.planned.plan).await?;
         let save_state_sql = format!(
             "UPDATE deployment_updates u SET state = 'executing_workflow', former_blueprint_row_id = d.blueprint_row_id,
                 old_blueprint_id = (SELECT id FROM blueprints WHERE row_id = d.blueprint_row_id), old_inputs = d.inputs,
                 plan = $4::jsonb
                     || jsonb_build_object('labels_to_delete', coalesce(u.plan -> 'labels_to_delete', '[]')),
+                old_given_inputs = $7,
                 after = $2, difference = $3, steps = $5, node_instances = $6, before = jsonb_build_object(
                     'deployment', to_jsonb(d),
                     'nodes', (SELECT jsonb_agg(to_jsonb(n)) FROM nodes n WHERE n.deployment_row_id = d.row_id),
@@ -273,6 +326,7 @@ impl Store {
                     &planned.plan,
                     &planned.steps,
                     &planned.node_instances,
+                    &planned.old_given_inputs,
                 ],
             )
             .await?;
@@ -287,6 +341,7 @@ impl Store {
             )
             .await?;
             apply_label_changes(&transaction, claim, UpdateStage::Start).await?;
+            execute(&transaction, RENAME, &[&claim.id.0]).await?;
             put_nodes(&transaction, deployment, &start.nodes).await?;
             let move_to_end_sql =
                 "UPDATE nodes SET position = position + $3 WHERE deployment_row_id = $1 AND id = ANY($2)";
@@ -351,6 +406,7 @@ impl Store {
                 replace_schedules(&transaction, claim).await?;
             } else {
                 apply_label_changes(&transaction, claim, UpdateStage::Rollback).await?;
+                execute(&transaction, UNDO_RENAME, &[&claim.id.0]).await?;
                 roll_back(&transaction, deployment, &before).await?;
                 // An added instance that is still there had been pending, and the rollback has uninstalled it again.
                 let keep_pending = "UPDATE node_instances i SET version = i.version + 1,
@@ -377,11 +433,12 @@ pub(crate) const UPDATE_OF_EXECUTION: &str = "FROM deployment_updates u JOIN exe
 pub(crate) const HAS_OTHER_START: &str =
     "(u.state IN ('updating', 'failed') AND (b.id <> u.old_blueprint_id OR d.inputs <> u.old_inputs))";
 
-/// Returns SQL for whether the update with this alias changes labels or schedules.
+/// Returns SQL for whether the update with this alias changes the name, labels or schedules.
 fn has_side_effects(update: &str) -> String {
     format!(
         "({update}.labels_to_create || {update}.schedules_to_create || {update}.schedules_to_delete
-            || coalesce({update}.plan -> 'labels_to_delete', '[]') <> '[]')"
+            || coalesce({update}.plan -> 'labels_to_delete', '[]') <> '[]'
+            OR {update}.new_display_name IS NOT NULL)"
     )
 }
 
@@ -411,15 +468,33 @@ pub(crate) async fn reject_outdated_update(transaction: &Transaction<'_>, id: Ex
             ELSE b.id <> u.old_blueprint_id AND u.new_blueprint_id = u.old_blueprint_id
                 OR {has_outdated_side_effects} END"
     );
-    let Some(row) = transaction.read_opt(&sql, &[&id.0]).await? else {
-        return Ok(());
-    };
-    let update: String = row.get(0);
-    let deployment: String = row.get(1);
-    Err(StoreError::Conflict(format!(
+    let outdated = transaction.read_opt(&sql, &[&id.0]).await?;
+    outdated.map_or(Ok(()), |row| Err(outdated_update(row.get(0), row.get(1))))
+}
+
+/// Rejects an update whose changes to the name, labels or schedules were derived from inputs that have changed since
+/// its request. `plan` is the plan with the present inputs.
+async fn reject_outdated_settings(
+    transaction: &Transaction<'_>,
+    claim: &ClaimedExecution,
+    plan: &Value,
+) -> Result<(), StoreError> {
+    let sql = format!(
+        "SELECT u.id, d.id {UPDATE_OF_EXECUTION} AND u.state = 'updating' AND d.inputs <> u.old_inputs AND {}
+            AND (u.plan -> 'labels' <> $2 OR u.plan -> 'deployment_settings' <> $3)",
+        has_side_effects("u")
+    );
+    let outdated = transaction
+        .read_opt(&sql, &[&claim.id.0, &plan["labels"], &plan["deployment_settings"]])
+        .await?;
+    outdated.map_or(Ok(()), |row| Err(outdated_update(row.get(0), row.get(1))))
+}
+
+fn outdated_update(update: &str, deployment: &str) -> StoreError {
+    StoreError::Conflict(format!(
         "Cannot run update {update}: the blueprint or the inputs of deployment {deployment} have changed since it was \
          requested, and it could undo that change. Start a new update instead"
-    )))
+    ))
 }
 
 type Parameters<'p> = &'p [&'p (dyn tokio_postgres::types::ToSql + Sync)];
@@ -481,6 +556,10 @@ async fn finish(transaction: &Transaction<'_>, deployment: i64, after: &Value) -
     }
     set_instance_relationships(transaction, deployment, &after["instances"]).await?;
     reconcile_instance_counts(transaction, deployment, true).await?;
+    // An update that version 0.6 has started has no given inputs.
+    if after["given_inputs"].is_object() {
+        record_inputs(transaction, deployment, &after["given_inputs"]).await?;
+    }
     let updated = "UPDATE deployments SET updated_at = now() WHERE row_id = $1";
     execute(transaction, updated, &[&deployment]).await.map(drop)
 }

@@ -60,6 +60,8 @@ pub(super) struct Form {
     fields: Vec<Field>,
     /// The inputs of a data type that are sent even if the user changes none of their properties.
     inputs_to_send: BTreeSet<String>,
+    /// The values that the inputs of a data type start from, without the defaults of the type.
+    initial_objects: BTreeMap<String, Map<String, Value>>,
     /// Autocomplete suggestions, by field type.
     suggestions: Vec<(&'static str, Vec<String>)>,
 }
@@ -74,7 +76,7 @@ impl Form {
         Self::new(declared, data_types, Purpose::Creation)
     }
 
-    /// Like [`Self::for_inputs`], with the deployment's `values` as defaults. Those may be `null`.
+    /// Like [`Self::for_inputs`], with the deployment's given `values` as defaults. Those may be `null`.
     pub(super) fn for_update(mut declared: Declarations, data_types: &DataTypes, values: &Value) -> Self {
         for (name, schema) in &mut declared {
             let may_be_null = schema.is_optional() || accepts_null(&validation_schema(schema));
@@ -100,6 +102,7 @@ impl Form {
         let is_update = purpose == Purpose::Update;
         let mut fields = Vec::new();
         let mut inputs_to_send = BTreeSet::new();
+        let mut initial_objects = BTreeMap::new();
         for (name, schema) in declared.into_iter().filter(|(_, schema)| !schema.hidden) {
             let default = schema.default_or_null();
             let is_clearable = is_update && schema.is_optional();
@@ -114,9 +117,14 @@ impl Form {
                 fields.push(Field::new(name, schema, purpose, is_clearable));
                 continue;
             };
-            if !(is_update && default.is_object()) {
+            // A value that is sent counts as given, and no longer follows its default.
+            let has_type_defaults = properties
+                .values()
+                .any(|property| !property.default_or_null().is_null());
+            if !default.is_object() && !has_type_defaults {
                 inputs_to_send.insert(name.clone());
             }
+            initial_objects.insert(name.clone(), default.as_object().cloned().unwrap_or_default());
             for (property, schema) in properties {
                 // An omitted property gets the default of its data type, if there is one.
                 let is_clearable = is_update && schema.is_optional() && schema.default.is_none();
@@ -134,6 +142,7 @@ impl Form {
         Self {
             fields,
             inputs_to_send,
+            initial_objects,
             suggestions: Vec::new(),
         }
     }
@@ -205,21 +214,20 @@ impl Form {
     /// attaches the error to the field and returns `None`.
     pub(super) fn parse(&mut self, form_data: &FormData) -> Option<Value> {
         let mut values = Map::new();
-        let mut objects = BTreeMap::<String, Map<String, Value>>::new();
+        let mut objects = self.initial_objects.clone();
         let mut inputs_to_send = self.inputs_to_send.clone();
         for field in &mut self.fields {
             let submitted = field.submitted_text(form_data);
             match (field.read(&submitted), &field.property) {
                 (Ok(Some(value)), None) => drop(values.insert(field.name.clone(), value)),
-                (Ok(None), None) => {}
+                (Ok(None), _) => {}
                 // The value of a data type replaces its default as a whole.
-                (Ok(value), Some((input, property))) => {
-                    if value.is_some() {
-                        inputs_to_send.insert(input.clone());
-                    }
+                (Ok(Some(value)), Some((input, property))) => {
+                    inputs_to_send.insert(input.clone());
                     let object = objects.entry(input.clone()).or_default();
-                    let is_cleared = field.is_clearable && value == Some(Value::Null);
-                    if let Some(value) = value.or_else(|| field.schema.default.clone()).filter(|_| !is_cleared) {
+                    if field.is_clearable && value.is_null() {
+                        object.shift_remove(property);
+                    } else {
                         object.insert(property.clone(), value);
                     }
                 }
@@ -554,6 +562,16 @@ mod tests {
             form.parse(&form_data(&[("db.host", "a")])),
             Some(json!({"db": {"host": "a", "port": 2}}))
         );
+    }
+
+    #[test]
+    fn the_defaults_of_a_data_type_are_not_sent() {
+        let properties = json!({"host": {"default": "a"}, "port": {"type": "integer", "default": 1}});
+        let types = json!({"Db": {"properties": properties}});
+        let mut form = input_form(&json!({"db": {"type": "Db"}}), &types);
+        assert_eq!(form.parse(&form_data(&[("db.host", "a")])), Some(json!({})));
+        let changed = form.parse(&form_data(&[("db.port", "2")]));
+        assert_eq!(changed, Some(json!({"db": {"port": 2}})));
     }
 
     fn update_form(declared: &Value, values: &Value) -> Form {

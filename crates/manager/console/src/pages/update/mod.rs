@@ -35,8 +35,6 @@ use crate::visitor::Visitor;
 
 const REINSTALL_ON_FAILURE: &str = "reinstall_on_failure";
 const ALLOW_REINSTALL: &str = "allow_reinstall";
-/// The fields of an update for which `cfy` has no option.
-pub(super) const API_ONLY_FIELDS: [&str; 2] = [REINSTALL_ON_FAILURE, ALLOW_REINSTALL];
 const REINSTALL_MODES: [(&str, &str); 4] = [
     ("", "Update in place where possible"),
     (REINSTALL_ON_FAILURE, "Update in place, and reinstall if that fails"),
@@ -123,7 +121,8 @@ impl Preview {
 
 impl UpdateForm {
     async fn load(visitor: &Visitor, fields: &FormData) -> Result<Self, ApiError> {
-        let deployment: Deployment = visitor.resource("deployments").await?;
+        let path = resource_path("deployments", &visitor.id);
+        let deployment: Deployment = visitor.api.get(&path, &[("include_given_inputs", "true")]).await?;
         let earlier = revert::load_update(visitor, &deployment).await?;
         let default_blueprint = earlier
             .as_ref()
@@ -139,12 +138,14 @@ impl UpdateForm {
             .plan
             .unwrap_or_default();
         let plan: PlanInputs = stored::read(&plan);
-        // An input keeps its current or earlier value unless the user changes it.
-        let values = earlier.as_ref().map_or(&deployment.inputs, |update| &update.old_inputs);
+        let values = match &earlier {
+            Some(update) => given_values(update.old_given_inputs.as_ref(), &update.old_inputs),
+            None => given_values(deployment.given_inputs.as_ref(), &deployment.inputs),
+        };
         let revert = earlier
             .as_ref()
             .map(|update| Revert::new(update, &deployment, plan.inputs.keys()));
-        let mut inputs = Form::for_update(plan.inputs, &plan.data_types, values).sorted();
+        let mut inputs = Form::for_update(plan.inputs, &plan.data_types, &values).sorted();
         inputs.load_suggestions(visitor).await?;
         let mut blueprints = visitor.api.names("/blueprints", "id").await?;
         if !blueprints.contains(&blueprint) {
@@ -291,6 +292,19 @@ impl UpdateForm {
         };
         Page::new("Update deployment", Tab::Deployments, main)
     }
+}
+
+/// Returns the values that the form starts from. The other inputs show the defaults of the selected blueprint, which
+/// the update applies to them.
+fn given_values(given: Option<&Value>, resolved: &Value) -> Value {
+    let mut values = given.unwrap_or(resolved).clone();
+    for (name, value) in values.as_object_mut().into_iter().flatten() {
+        // `cfy` gives numbers and booleans as strings.
+        if value.is_string() {
+            *value = resolved[name].clone();
+        }
+    }
+    values
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {

@@ -25,10 +25,10 @@ pub(super) async fn load_update(
     Ok(Some(update))
 }
 
-/// The differences between the current and the earlier inputs.
+/// The differences between the current and the earlier given inputs.
 pub(super) struct Revert {
     earlier_values: Map<String, Value>,
-    /// The inputs that had no value at that time.
+    /// The inputs that were not given at that time.
     unset: Vec<String>,
 }
 
@@ -41,8 +41,10 @@ impl Revert {
     ) -> Self {
         let mut earlier_values = Map::new();
         let mut unset = Vec::new();
+        let earlier_inputs = update.old_given_inputs.as_ref().unwrap_or(&update.old_inputs);
+        let current_inputs = deployment.given_inputs.as_ref().unwrap_or(&deployment.inputs);
         for name in declared {
-            match (update.old_inputs.get(name), deployment.inputs.get(name)) {
+            match (earlier_inputs.get(name), current_inputs.get(name)) {
                 // Two masked values look equal even if they differ.
                 (Some(earlier), current) if current != Some(earlier) || is_masked(earlier) => {
                     earlier_values.insert(name.clone(), earlier.clone());

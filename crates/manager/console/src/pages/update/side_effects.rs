@@ -1,4 +1,4 @@
-//! The labels and schedules that an update changes.
+//! The name, labels and schedules that an update changes.
 
 use conclave_model::{DeploymentUpdate, stored};
 use maud::{Markup, html};
@@ -29,6 +29,7 @@ struct NewSchedule {
 
 /// Labels have the form `key: value`.
 pub(super) struct SideEffects {
+    new_name: Option<String>,
     removed_labels: Vec<String>,
     added_labels: Vec<String>,
     /// A schedule that is also in `added_schedules` is replaced.
@@ -41,6 +42,7 @@ impl SideEffects {
         let added: Vec<NewLabel> = stored::read(&update.labels_to_create);
         let removed = &update.labels_to_delete;
         Self {
+            new_name: update.new_display_name.clone(),
             removed_labels: Vec::from_iter(removed.iter().map(|label| format!("{}: {}", label.key, label.value))),
             added_labels: Vec::from_iter(added.iter().map(|label| format!("{}: {}", label.key, label.value))),
             removed_schedules: stored::read(&update.schedules_to_delete),
@@ -52,6 +54,7 @@ impl SideEffects {
     pub(super) fn identity(&self) -> Value {
         let added_schedules = Vec::from_iter(self.added_schedules.iter().map(|schedule| &schedule.id));
         json!([
+            self.new_name,
             self.removed_labels,
             self.added_labels,
             self.removed_schedules,
@@ -70,10 +73,17 @@ impl SideEffects {
     }
 
     pub(super) fn summary(&self) -> String {
-        match self.count() {
-            0 => String::new(),
-            count => format!("{} to labels and schedules.", pluralize(count, "change")),
+        let mut sentences = Vec::new();
+        if let Some(name) = &self.new_name {
+            sentences.push(format!("The deployment is renamed to {name}."));
         }
+        if self.count() > 0 {
+            sentences.push(format!(
+                "{} to labels and schedules.",
+                pluralize(self.count(), "change")
+            ));
+        }
+        sentences.join(" ")
     }
 
     pub(super) fn html(&self) -> Markup {

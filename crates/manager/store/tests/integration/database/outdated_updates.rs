@@ -8,6 +8,7 @@ pub(super) fn empty_update_start() -> UpdateStart {
             plan: json!({}),
             steps: json!([]),
             node_instances: json!({}),
+            old_given_inputs: json!({}),
         },
         difference: json!({}),
         sections: json!({
@@ -111,4 +112,34 @@ async fn a_queued_update_does_not_leave_the_label_of_an_earlier_one() {
         assert!(error.to_string().contains("Start a new update"), "{error}");
     }
     run_update(&server, &store, "release", json!([])).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_queued_update_does_not_apply_a_name_from_outdated_inputs() {
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    create_deployment(&store).await;
+    for (present_name, is_accepted) in [("prod", false), ("test", true)] {
+        let mut start = empty_update_start();
+        start.planned.plan = json!({"deployment_settings": {"display_name": "test"}});
+        let mut update = NewUpdate {
+            id: present_name.into(),
+            old_inputs: json!({"changed": "meanwhile"}),
+            ..new_update(&start)
+        };
+        update.side_effects.rename = Some(conclave_store::Rename {
+            from: "dep".into(),
+            to: "test".into(),
+        });
+        let id = ExecutionId(Uuid::now_v7());
+        store.update_create(&update, Some(&new_execution(id))).await.unwrap();
+        let claim = store.execution_claim(id, 0, "node1", "hash").await.unwrap().unwrap();
+        start.planned.plan["deployment_settings"]["display_name"] = json!(present_name);
+        let started = store.update_start(&claim, &start).await;
+        assert_eq!(started.is_ok(), is_accepted, "{started:?}");
+        store
+            .execution_finish(&claim, ExecutionStatus::Failed, None, &[])
+            .await
+            .unwrap();
+    }
 }

@@ -54,6 +54,8 @@ class Component:
         self.declared_inputs = self._inputs_for_child()
         self.child_inputs = self.declared_inputs
         self.is_rollback = False
+        # The given inputs to which a rollback returns, if the child's manager records them.
+        self.former_given_inputs: Optional[Json] = None
         # The instances that a rollback may reinstall, at any depth. None leaves that to the child's manager.
         self.revertible: Optional[Set[str]] = set()
         self.secrets = {**setting("secrets", inputs), **self.input_secrets}
@@ -175,6 +177,7 @@ class Component:
         update = self._noted_update(note)
         if update:
             self.child_inputs = {**update["old_inputs"], **self.declared_inputs}
+            self.former_given_inputs = update.get("old_given_inputs")
         if update and update["state"] == "successful" and note["reinstalls"]:
             self.revertible = set(note["reinstalled"]) if "reinstalled" in note else None
 
@@ -203,6 +206,8 @@ class Component:
             for update in updates.list(deployment_id=self.id, sort="created_at", is_descending=True):
                 if update["created_at"] >= note["since"] and update["state"] != "preview":
                     found = update
+            # A list omits the given inputs.
+            found = found and if_exists(updates.get, found["id"])
         return found
 
     def _start_update(self, child: Json, progress: _executions.Progress) -> None:
@@ -432,9 +437,15 @@ class Component:
     def _post_update(self, child: Json, blueprint_id: str, options: Json) -> Json:
         plan = self._plan_update(child, has_new_blueprint=blueprint_id != child["blueprint_id"])
         kept = {name: child["inputs"][name] for name in plan.kept_inputs}
-        body = dict(options, blueprint_id=blueprint_id, inputs={**self.child_inputs, **kept})
-        if plan.reset_inputs:
-            body["reset_inputs"] = plan.reset_inputs
+        inputs = {**self.child_inputs, **kept}
+        reset_inputs = plan.reset_inputs
+        if self.former_given_inputs is not None:
+            # Passing a derived value would keep it from following its default in later updates.
+            inputs = {**self.former_given_inputs, **self.declared_inputs, **kept}
+            reset_inputs = [name for name in child["inputs"] if name not in inputs]
+        body = dict(options, blueprint_id=blueprint_id, inputs=inputs)
+        if reset_inputs:
+            body["reset_inputs"] = reset_inputs
         path = f"/deployment-updates/{self.id}/update/initiate"
         try:
             update: Json = self.manager.client._client.post(path, data=body)
