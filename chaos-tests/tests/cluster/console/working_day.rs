@@ -170,7 +170,10 @@ async fn an_update_shows_its_differences_and_can_be_undone() {
 async fn the_update_form_follows_the_selected_blueprint_and_gives_consent() {
     let estate = Estate::start().await;
     let api = &estate.api;
-    api.deploy("app", VERSIONED, &[]).await;
+    api.upload("app", VERSIONED, &[]).await;
+    let inputs_at_creation = json!({"size": "small"});
+    let creation = json!({"blueprint_id": "app", "inputs": inputs_at_creation});
+    api.send("PUT /deployments/app", creation).await;
     api.run("app", "install", json!({})).await;
     let instance = api.column("/node-instances?node_id=app", "id").await.remove(0);
     for (id, workers, size) in [("v2", 2, "small"), ("v3", 3, "medium")] {
@@ -211,7 +214,7 @@ async fn the_update_form_follows_the_selected_blueprint_and_gives_consent() {
     assert_eq!(stored["inputs"]["database"]["port"], 1);
     assert_eq!(stored["labels"][0]["value"], "small");
     let given = api.get("/deployments/app?include_given_inputs=true").await["given_inputs"].take();
-    assert_eq!(given, json!({}), "the inputs follow their defaults again");
+    assert_eq!(given, inputs_at_creation, "the others follow their defaults again");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -86,7 +86,13 @@ pub(super) fn routes() -> Vec<Route> {
 
 async fn update(session: &Session, id: UpdateId, options: GetOptions) -> Result<Rendered<DeploymentUpdate>> {
     let include = Include::of::<DeploymentUpdate>(options._include.as_deref())?;
-    let json = if include.omits(&["deployment_plan"]) {
+    let omitted_by_lists = [
+        "deployment_plan",
+        "labels_to_delete",
+        "old_given_inputs",
+        "new_display_name",
+    ];
+    let json = if include.omits(&omitted_by_lists) {
         object::stored_fields::<DeploymentUpdate>(session, id, &include).await?
     } else {
         JsonText::of(&session.update_get(id).await?)?
