@@ -9,6 +9,7 @@ use uuid::Uuid;
 use crate::connection::Transaction;
 use crate::deployments::ancestry::reject_parent_cycle;
 use crate::deployments::insert_deployment;
+use crate::references::lock_new_parents;
 use crate::users::access::{reserve_id, row_visible_condition};
 use crate::{NewDeployment, Resource, Store, StoreError, TenantUser, Visibility, WritableResource, WritableTenant};
 
@@ -82,7 +83,8 @@ impl Store {
         let mut blueprint: Option<i64> = None;
         if let Some(blueprint_id) = &change.blueprint {
             let find = format!(
-                "SELECT row_id FROM blueprints b WHERE id = $2 AND {} ORDER BY tenant_name <> $1 LIMIT 1",
+                "SELECT row_id FROM blueprints b WHERE id = $2 AND {} ORDER BY tenant_name <> $1 LIMIT 1
+                FOR KEY SHARE",
                 row_visible_condition("b", "$1", "$3")
             );
             let found = transaction.read_opt(&find, &[tenant, blueprint_id, user]).await?;
@@ -343,6 +345,7 @@ async fn label_members(transaction: &Transaction<'_>, reader: &TenantUser, group
     let row = transaction.read_one(&find, &[&group, tenant, &reader.user]).await?;
     let labels: Value = row.get(0);
     let members: Vec<String> = row.get(1);
+    lock_new_parents(transaction, tenant, &labels, &members).await?;
     let add_sql = "UPDATE deployments d SET labels = d.labels || lacking.labels
         FROM (SELECT m.row_id, jsonb_agg(l) AS labels FROM deployments m, jsonb_array_elements($3) l
             WHERE m.tenant_name = $1 AND m.id = ANY($2)
