@@ -645,6 +645,7 @@ async fn the_preview_defers_only_errors_that_the_update_may_resolve() {
     let test = TestCluster::shared().await;
     let api = test.api(1);
     api.deploy("shop", ONE_NODE, &[]).await;
+    api.run("shop", "install", json!({})).await;
     let scaled = blueprint(
         "inputs: {count: {default: 1}, port: {type: integer, default: 1}}
 node_templates:

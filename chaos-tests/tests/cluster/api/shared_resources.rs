@@ -228,3 +228,23 @@ async fn overlapping_consumers_always_find_their_on_demand_deployment_installed(
     futures::future::join_all(consumers.map(come_and_go)).await;
     assert_eq!(data(&api).await.len(), 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_uninstalls_a_consumer_and_its_on_demand_deployment_one_at_a_time() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    api.deploy("db", DATABASE, &[]).await;
+    api.deploy("shop", &consumer_of("db"), &[]).await;
+    api.run("shop", "install", json!({})).await;
+    api.send("PUT /deployment-groups/all", json!({"deployment_ids": ["db", "shop"]}))
+        .await;
+
+    let request = json!({"deployment_group_id": "all", "workflow_id": "uninstall", "concurrency": 1});
+    let group = api.send("POST /execution-groups", request).await;
+    let members = group["execution_ids"].as_array().unwrap();
+    assert_eq!(members.len(), 2);
+    for execution in members {
+        api.succeed(execution).await;
+    }
+    assert_eq!(data(&api).await, NOTHING);
+}

@@ -19,8 +19,6 @@ KEEP_INSTANCES = "_keep_instances"
 # the ID of the execution that has scaled it, or `KEPT` if an `unlink` has not scaled it in again.
 SCALED_FOR = "_scaled_for"
 KEPT = "kept"
-# Another execution can begin between the wait for an idle deployment and the request.
-START_ATTEMPTS = 10
 REMOVING_WORKFLOWS = ("uninstall", "reinstall", "rollback")
 
 
@@ -140,26 +138,19 @@ def _is_used(manager: Manager, name: str) -> bool:
 
 
 def _uninstall_if_unused(manager: Manager, name: str) -> None:
-    """The uninstall is never queued, because it would fail if a consumer arrived while it waits."""
-    request = {"deployment_id": name, "workflow_id": "uninstall", "queue": False}
-    for attempts_left in reversed(range(START_ATTEMPTS)):
-        if not _is_following(manager):
-            if _is_used(manager, name):
-                return
-            _wait_for_executions(manager, name, lambda _: True)
-            if _is_used(manager, name) or manager.client.deployments.get(name)["installation_status"] != "active":
-                return
-        try:
-            uninstall = _executions.run_workflow(manager, request)
-        except CloudifyClientError as error:
-            if error.error_code != "existing_running_execution_error" or not attempts_left:
-                raise
-            continue
-        if uninstall["status"] == "failed" and "existing installations depend on it" in str(uninstall["error"]):
-            ctx.logger.warning("Deployment %s stays installed: %s", name, uninstall["error"])
-        else:
-            _executions.require_success(uninstall)
-        return
+    if not _is_following(manager):
+        if _is_used(manager, name):
+            return
+        # An uninstall that waited in the queue would fail if a consumer arrived meanwhile. Queued executions are not
+        # awaited, because they may themselves be waiting for this consumer.
+        _wait_for_executions(manager, name, lambda execution: execution["status"] != "queued")
+        if _is_used(manager, name) or manager.client.deployments.get(name)["installation_status"] != "active":
+            return
+    uninstall = _executions.run_workflow(manager, {"deployment_id": name, "workflow_id": "uninstall"})
+    if uninstall["status"] == "failed" and "existing installations depend on it" in str(uninstall["error"]):
+        ctx.logger.warning("Deployment %s stays installed: %s", name, uninstall["error"])
+    else:
+        _executions.require_success(uninstall)
 
 
 @composition_operation
