@@ -7,6 +7,7 @@
 mod agents;
 mod check;
 mod consent;
+mod dependencies;
 mod execute;
 mod forecast;
 mod heal;
@@ -260,6 +261,12 @@ impl Program {
         self.kind == Kind::Update && update::rolls_back_on_cancel(&self.call.parameters, completed)
     }
 
+    /// Returns whether the workflow has a change to undo if its next phase cannot be planned.
+    pub fn rolls_back_on_plan_error(&self, completed: &[Phase]) -> bool {
+        let scales_out = || matches!(self.next(completed), NextAction::Graph(name) if name.ends_with("_install"));
+        self.rolls_back_on_cancel(completed) || self.kind == Kind::Scale && scales_out()
+    }
+
     /// Returns whether the workflow is rolling back. Only a forced cancellation stops a rollback.
     pub fn is_rolling_back(&self, completed: &[Phase]) -> bool {
         self.kind == Kind::Update && update::is_rolling_back(&self.call.parameters, completed)
@@ -300,6 +307,11 @@ impl Program {
     /// # Errors
     /// See [`PlanError`].
     pub fn graph(&self, completed: &[Phase], topology: &Topology, ids: &mut dyn IdSource) -> Result<Graph, PlanError> {
+        let graph = self.plan_phase(completed, topology, ids)?;
+        Ok(self.with_consent_in_shared_deployments(graph, completed, topology))
+    }
+
+    fn plan_phase(&self, completed: &[Phase], topology: &Topology, ids: &mut dyn IdSource) -> Result<Graph, PlanError> {
         let parameters = &self.call.parameters;
         let selected = || selected_instances(parameters, topology);
         crate::graph_size::check(topology, &selected(), parameters)?;
@@ -331,7 +343,10 @@ impl Program {
                 let of_modification = |id: &&str| modified.is_some_and(|modified| modified.contains(*id));
                 let modified: Vec<&str> = topology.instance_ids().filter(of_modification).collect();
                 match self.next(completed) {
-                    NextAction::Graph(name) if name.ends_with("_install") => install_all(topology, &modified, ids),
+                    NextAction::Graph(name) if name.ends_with("_install") => {
+                        dependencies::require_created(topology, &modified)?;
+                        install_all(topology, &modified, ids)
+                    }
                     NextAction::Graph(name) if name.ends_with("_rollback") => {
                         uninstall_all(topology, &modified, true, ids)
                     }

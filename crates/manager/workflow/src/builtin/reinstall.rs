@@ -69,7 +69,8 @@ pub(super) fn install_remaining(
     install_all(topology, &remaining, ids)
 }
 
-/// Plans the install of the selected instances, except for those that are not deleted or depend on such an instance.
+/// Plans the install of the selected instances, except for those that are not deleted or lack a dependency, and for
+/// their dependents.
 pub(super) fn install_deleted(
     topology: &Topology,
     selected: &[&str],
@@ -83,6 +84,7 @@ pub(super) fn install_deleted(
             .is_some_and(|host| topology.state_of(host) == "deleting")
     };
     undeleted.extend(selected.iter().copied().filter(is_on_undeleted_host));
+    undeleted.extend(super::dependencies::blocked(topology, selected).into_keys());
     let mut left_out = topology.dependents(undeleted.iter().copied());
     left_out.extend(undeleted);
     let installable = Vec::from_iter(selected.iter().copied().filter(|id| !left_out.contains(id)));

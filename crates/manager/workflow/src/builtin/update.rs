@@ -64,6 +64,9 @@ pub struct Link {
 pub struct UpdateDiff {
     /// Instances to add.
     pub added: BTreeSet<String>,
+    /// New instances that are only stored, because the deployment or something that they need is not installed.
+    #[serde(default)]
+    pub postponed: BTreeSet<String>,
     /// Instances to remove.
     pub removed: BTreeSet<String>,
     /// Relationships to add between kept instances.
@@ -177,24 +180,19 @@ pub(super) fn require_consent(planner: &PhasePlanner<'_>, topology: &Topology) -
     }
     let mut deleted = planner.with_contents(topology, withheld.clone());
     deleted.retain(|id| has_resource(topology, id));
-    let options = Vec::from_iter(
-        reinstall_names(topology, &withheld)
-            .iter()
-            .map(|name| format!("-r {name}")),
-    );
+    let names = reinstall_names(topology, &withheld);
     let message_for_parent = refusal_for_parent(topology, &deleted);
     let message = format!(
         "only a reinstall can apply the changes of these instances: {}. It would delete: {}. Nothing was changed. Give \
-         their nodes an `update` operation that applies the changes in place. To reinstall them instead, repeat your \
-         `cfy deployments update {}` command, and add `{}`. With `--skip-reinstall`, the changes are only stored",
+         their nodes an `update` operation that applies the changes in place. With `--skip-reinstall`, the changes are \
+         only stored",
         Vec::from_iter(withheld).join(", "),
         Vec::from_iter(deleted).join(", "),
-        topology.deployment,
-        options.join(" ")
     );
     Err(PlanError::MissingConsent(MissingConsent {
         message,
         message_for_parent,
+        reinstall_list: names.into_iter().map(str::to_owned).collect(),
     }))
 }
 
@@ -302,6 +300,7 @@ pub(super) fn graph(
         REINSTALL_UNINSTALL | ROLLBACK_UNINSTALL => {
             if name == REINSTALL_UNINSTALL {
                 require_failed_are_reinstalled(parameters, completed, &selected)?;
+                super::dependencies::require_created(&visible, &selected)?;
             }
             let is_installed_again = |id: &str| name == REINSTALL_UNINSTALL || planner.difference.started.contains(id);
             let graph = uninstall_all(&visible, &selected, ignore_failure || name == ROLLBACK_UNINSTALL, ids)?;

@@ -11,9 +11,6 @@ use super::{Link, Program, UpdateDiff, is_set};
 use crate::installed_values::InstalledValues;
 use crate::topology::Topology;
 
-/// The states of an instance whose install has stopped after its `create`.
-const CREATED_STATES: [&str; 4] = ["created", "configuring", "configured", "starting"];
-
 /// The pending changes of one instance. The store knows the names of these fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -104,18 +101,23 @@ impl Program {
         let planner = PhasePlanner::new(parameters, &[], difference);
         let mut outdated = planner.left_unchanged(topology);
         // The install that completes such an instance does not repeat its `create`.
-        let is_half_installed = |id: &&str| CREATED_STATES.contains(&topology.state_of(id));
-        outdated.extend(installed.keys().map(String::as_str).filter(is_half_installed));
+        let is_half_installed = |id: &str| topology.is_created(id) && topology.state_of(id) != "started";
         // The next attempt at a failed `delete` needs the values of the resource that still exists.
+        let is_undeleted = |id: &str| topology.state_of(id) == "deleting";
         let reinstalled = planner.reinstall_reasons(topology);
-        let is_undeleted = |id: &&str| topology.state_of(id) == "deleting" && !reinstalled.contains_key(id);
-        outdated.extend(installed.keys().map(String::as_str).filter(is_undeleted));
+        let keeps_values = |id: &&str| (is_half_installed(id) || is_undeleted(id)) && !reinstalled.contains_key(id);
+        outdated.extend(installed.keys().map(String::as_str).filter(keeps_values));
         for id in outdated.into_iter().filter(|id| !difference.removed.contains(*id)) {
             let changes = pending.entry(id.to_owned()).or_default();
             changes.pending_reinstall = true;
             changes.installed_values = installed.get(id).cloned().unwrap_or_default();
         }
         let mut links = links_to(&difference.postponed, topology, difference);
+        let lacks_target = |link: &&Link| {
+            let will_exist = topology.is_created(&link.target) || reinstalled.contains_key(link.target.as_str());
+            difference.started.contains(&link.source) && !difference.added.contains(&link.target) && !will_exist
+        };
+        links.extend(difference.extended.iter().filter(lacks_target).cloned());
         if is_set(parameters, "skip_install") {
             for id in &difference.added {
                 pending.entry(id.clone()).or_default().pending_install = true;

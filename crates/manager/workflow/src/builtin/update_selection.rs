@@ -106,8 +106,15 @@ impl<'p> PhasePlanner<'p> {
                 updatable
             }
             REINSTALL_UNINSTALL => self.reinstall_reasons(topology).into_keys().collect(),
-            REINSTALL_INSTALL => matching(&|id| touched(REINSTALL_UNINSTALL).contains(id)),
-            INSTALL => matching(&|id| difference.added.contains(id)),
+            REINSTALL_INSTALL => {
+                let was_left_out = |id: &str| self.phase(INSTALL).is_some() && !touched(INSTALL).contains(id);
+                let is_overdue = |id: &str| difference.added.contains(id) && was_left_out(id) && !is_started(id);
+                matching(&|id| touched(REINSTALL_UNINSTALL).contains(id) || is_overdue(id))
+            }
+            INSTALL => {
+                let waiting = self.waiting_for_reinstall(topology);
+                matching(&|id| difference.added.contains(id) && !waiting.contains(id))
+            }
             UPDATE_DEPENDENTS => {
                 let reinstalled = matching(&|id| touched(REINSTALL_UNINSTALL).contains(id));
                 let waiting = self.waiting_for_install(topology, reinstalled.clone());
@@ -139,6 +146,19 @@ impl<'p> PhasePlanner<'p> {
             }
             _ => BTreeSet::new(),
         }
+    }
+
+    /// Returns the added instances whose container is still to be reinstalled, and their dependents. Even with
+    /// `install_first`, they are installed after that container.
+    fn waiting_for_reinstall<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+        if self.phase(REINSTALL_UNINSTALL).is_some() {
+            return BTreeSet::new();
+        }
+        let reinstalled = Vec::from_iter(self.reinstall_reasons(topology).into_keys());
+        let mut waiting = BTreeSet::from_iter(topology.contained(&reinstalled));
+        waiting.retain(|id| self.difference.added.contains(*id));
+        waiting.extend(topology.dependents(waiting.clone()));
+        waiting
     }
 
     /// Returns the components and shared resources whose inputs may come from an instance that is added, reinstalled or
@@ -193,7 +213,11 @@ impl<'p> PhasePlanner<'p> {
             "creating" => selected.contains(id),
             state => state == "deleting",
         };
-        contained.filter(|id| kept.contains(id) || has_failed(id)).collect()
+        let replaced = Vec::from_iter(contained.filter(|id| kept.contains(id) || has_failed(id)));
+        // A container must not be deleted under contents that are partly installed, or that this update has added.
+        let mut covered = BTreeSet::from_iter(topology.contained(&replaced));
+        covered.retain(|id| topology.is_installed(id) && !self.difference.removed.contains(*id));
+        covered
     }
 
     /// Returns the instances that the update reinstalls according to the completed phases, each with the reason.

@@ -19,13 +19,15 @@ pub(super) fn stages(steps: StepBuilder<'_>) -> Vec<Stage> {
     if steps.is(&["started"]) {
         return done;
     }
-    let created = ["created", "configuring", "configured", "starting"];
+    let mut initialize = Vec::new();
     let mut validation = Vec::new();
     let mut precreate = Vec::new();
     let mut create = Vec::new();
     let mut preconfigure = Vec::new();
     let mut configure = Vec::new();
-    if !steps.is(&created) {
+    // A created instance must keep a state that says so. Otherwise, a later install would create it again.
+    if !steps.is_created() {
+        initialize = vec![vec![steps.state("initializing")]];
         if !steps.is(&["creating"]) {
             let before = vec![steps.event("Validating node instance before creation")];
             let after = vec![steps.event("Node instance validated before creation")];
@@ -79,7 +81,7 @@ pub(super) fn stages(steps: StepBuilder<'_>) -> Vec<Stage> {
         return done;
     }
     let stages = [
-        vec![vec![steps.state("initializing")]],
+        initialize,
         steps.or_event(validation, "Validating node instance before creation: nothing to do"),
         steps.or_event(precreate, "Precreating node instance: nothing to do"),
         steps.or_event(create, "Creating node instance: nothing to do"),

@@ -68,6 +68,10 @@ impl<'t> StepBuilder<'t> {
         states.contains(&self.state)
     }
 
+    fn is_created(self) -> bool {
+        self.state != "deleted" && self.topology.is_created(self.instance)
+    }
+
     pub(crate) fn event(self, text: &str) -> TaskKind {
         self.milestone(Milestone::Event(text.into()))
     }
@@ -370,6 +374,10 @@ fn links(
     for (source, targets) in sources {
         let mut related = topology.relationships(source);
         related.retain(|related| targets.contains(&related.target));
+        if operation == "establish" {
+            let will_exist = |id: &str| topology.is_created(id) || built.subgraphs.contains_key(id);
+            related.retain(|related| will_exist(source) && will_exist(related.target));
+        }
         let calls: Vec<Stage> = related
             .iter()
             .map(|related| {

@@ -5,6 +5,8 @@ use crate::graph::Lifecycle;
 
 /// The word "after" matches Cloudify's message, although the validation runs before deletion.
 pub(super) const NO_VALIDATION: &str = "Validating node instance after deletion: nothing to do";
+/// An instance keeps these states until its `delete`, because `stopping` and `stopped` tell an install that it exists.
+const BEFORE_CREATION: [&str; 2] = ["initializing", "creating"];
 
 pub(crate) fn uninstall(steps: StepBuilder<'_>) -> SubgraphPlan {
     SubgraphPlan {
@@ -24,7 +26,7 @@ pub(super) fn stages(steps: StepBuilder<'_>) -> Vec<Stage> {
     } else {
         stop(steps)
     };
-    if !steps.is(&["stopped", "deleting", "deleted"]) {
+    if !steps.is(&["stopped", "deleting", "deleted"]) && !steps.is(&BEFORE_CREATION) {
         stages.push(vec![steps.state("stopped")]);
     }
     if steps.is(&["deleted", "uninitialized"]) {
@@ -47,8 +49,12 @@ pub(super) fn stop(steps: StepBuilder<'_>) -> Vec<Stage> {
     let prestop = steps.operation(LIFECYCLE, "prestop", before, after);
     let after = vec![steps.event("Stopped node instance")];
     let stop = steps.operation(LIFECYCLE, "stop", Vec::new(), after);
+    let mut begin = vec![steps.event("Stopping node instance")];
+    if !steps.is(&BEFORE_CREATION) {
+        begin.insert(0, steps.state("stopping"));
+    }
     [
-        vec![vec![steps.state("stopping"), steps.event("Stopping node instance")]],
+        vec![begin],
         steps.or_event(validation, NO_VALIDATION),
         steps.operation(MONITORING, "stop", Vec::new(), Vec::new()),
         prestop,

@@ -115,12 +115,14 @@ fn instance_traces_match_cloudify() {
             found.keys(),
             instances.keys()
         );
+        let before = &expected["before"];
         for (instance, expected) in instances {
-            assert_eq!(
-                found[instance].states,
-                strings(&expected["states"]),
-                "{name}: states of {instance}"
-            );
+            let mut states = strings(&expected["states"]);
+            // Cloudify forgets that such an instance is created, and can therefore create it twice.
+            if matches!(before[instance].as_str(), Some("created" | "configuring")) {
+                states.retain(|state| *state != "initializing");
+            }
+            assert_eq!(found[instance].states, states, "{name}: states of {instance}");
             assert_eq!(found[instance].events, strings(&expected["said"]), "{name}: {instance}");
         }
         // Cloudify's `stop` workflow stops an instance before its dependents, so its order is not compared.

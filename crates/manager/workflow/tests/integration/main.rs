@@ -6,6 +6,7 @@ mod composition;
 mod consent;
 mod golden;
 mod lifecycle;
+mod partial_states;
 mod retry;
 mod simulation;
 mod support;
