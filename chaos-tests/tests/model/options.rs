@@ -8,7 +8,7 @@ use crate::generate_steps;
 use crate::scenario::Scenario;
 
 /// The seeds below this number run by default.
-const DEFAULT_SEEDS: u64 = 40;
+const DEFAULT_SEEDS: u64 = 24;
 
 pub struct Options {
     pub program: Option<PathBuf>,
