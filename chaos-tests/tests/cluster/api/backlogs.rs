@@ -166,7 +166,7 @@ async fn the_schedules_of_a_locked_deployment_wait_and_keep_their_order() {
     block(&test, "INSERT", "large").await;
     sql(&test, "CREATE TABLE health.locked AS SELECT").await;
     let hold_lock = format!(
-        "SELECT FROM deployments WHERE id = '{locked}' FOR NO KEY UPDATE;
+        "SELECT 1 FROM deployments WHERE id = '{locked}' FOR NO KEY UPDATE;
         DO $$ BEGIN WHILE EXISTS (SELECT FROM health.locked) LOOP PERFORM pg_sleep(0.05); END LOOP; END $$"
     );
     // The lock ends after the manager has passed over `first`, and before it reaches `third`.

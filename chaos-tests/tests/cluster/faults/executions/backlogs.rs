@@ -46,7 +46,9 @@ async fn a_failover_and_a_restart_of_all_nodes_drop_and_repeat_no_occurrence() {
         test.cluster.kill(number);
     }
     for number in 1..=3 {
-        test.cluster.start(number).await.unwrap();
+        // A killed manager may not have exited yet.
+        let has_started = async || test.cluster.start(number).await.unwrap().then_some(());
+        wait_for("the restart of a node", TIMEOUT, has_started).await;
     }
     wait_for_progress(&test, survivor).await;
 
