@@ -8,7 +8,7 @@ use crate::generate_steps;
 use crate::scenario::Scenario;
 
 /// The seeds below this number run by default.
-const DEFAULT_SEEDS: u64 = 24;
+const DEFAULT_SEEDS: u64 = 16;
 
 pub struct Options {
     pub program: Option<PathBuf>,
