@@ -1,7 +1,9 @@
 //! Executions that begin after the deployment has changed: resumes, and updates of what is not installed.
 
-use conclave_chaos_tests::{Api, TestCluster};
+use conclave_chaos_tests::{Api, TestCluster, wait_for};
 use serde_json::{Value, json};
+
+use super::composition::TIMEOUT;
 
 /// The `create` of `web` succeeds only after the operation `repair`.
 const SHOP: &str = "
@@ -96,4 +98,80 @@ async fn an_update_installs_a_new_node_only_if_what_it_needs_is_installed() {
     for (node, _) in nodes {
         assert_eq!(state(&api, node).await, "started", "{node}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_update_installs_nothing_after_an_uninstall() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    api.deploy("shop", SHOP, FILES).await;
+    repair(&api).await;
+    api.run("shop", "install", json!({})).await;
+    let start = json!({"implementation": "#!/bin/sh\nsleep 600", "executor": "central_deployment_agent"});
+    let slow =
+        json!({"type": "cloudify.nodes.Root", "interfaces": {"cloudify.interfaces.lifecycle": {"start": start}}});
+    api.upload("v2", &format!("{SHOP}  slow: {slow}\n"), FILES).await;
+    let request = "PUT /deployment-updates/shop/update/initiate";
+    let update = api.send(request, json!({"blueprint_id": "v2"})).await["execution_id"].clone();
+    wait_for("the start of the new node", TIMEOUT, || async {
+        let instance = api.instances("shop", "slow").await.pop()?;
+        (instance["state"] == "starting").then_some(())
+    })
+    .await;
+    let control = format!("POST /executions/{}", update.as_str().unwrap());
+    api.send(&control, json!({"action": "kill"})).await;
+    api.finish(&update).await;
+    api.run("shop", "uninstall", json!({})).await;
+
+    api.send(&control, json!({"action": "force-resume"})).await;
+    api.succeed(&update).await;
+    for node in ["database", "web", "slow"] {
+        assert_eq!(state(&api, node).await, "deleted", "{node}");
+    }
+    assert_eq!(api.get("/deployments/shop").await["blueprint_id"], "v2");
+    api.run("shop", "install", json!({"node_ids": ["database"]})).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_resume_finishes_a_scaling_that_an_install_has_completed() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    api.deploy("shop", SHOP, FILES).await;
+    repair(&api).await;
+    api.run("shop", "install", json!({})).await;
+    let scaling = json!({"scalable_entity_name": "web", "delta": 1, "rollback_if_failed": false});
+    let failed = api.run_failing("shop", "scale", scaling, "create").await;
+    repair(&api).await;
+    api.run("shop", "install", json!({})).await;
+
+    let control = format!("POST /executions/{}", failed["id"].as_str().unwrap());
+    api.send(&control, json!({"action": "resume"})).await;
+    api.succeed(&failed["id"]).await;
+    add_nodes(&api, "v2", &[]).await;
+    let states = api.column("/node-instances?node_id=web", "state").await;
+    assert_eq!(states, ["started", "started"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_uninstall_cannot_resume_under_an_instance_that_was_installed_later() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    let stop = json!({"implementation": "#!/bin/sh\nexit 1", "executor": "central_deployment_agent", "max_retries": 0});
+    let mut nodes = json!({
+        "database": {"type": "cloudify.nodes.Root"},
+        "early": {"type": "cloudify.nodes.Root", "interfaces": {"cloudify.interfaces.lifecycle": {"stop": stop}}},
+        "late": {"type": "cloudify.nodes.Root"},
+    });
+    for node in ["early", "late"] {
+        nodes[node]["relationships"] = json!([{"type": "cloudify.relationships.connected_to", "target": "database"}]);
+    }
+    api.deploy("shop", &format!("node_templates: {nodes}"), &[]).await;
+    let selection = json!({"node_ids": ["database", "early"]});
+    api.run("shop", "install", selection.clone()).await;
+    let failed = api.run_failing("shop", "uninstall", selection, "stop").await;
+    let path = format!("/executions/{}", failed["id"].as_str().unwrap());
+    assert_eq!(api.get(&path).await["can_resume"], true);
+
+    api.run("shop", "install", json!({"node_ids": ["late"]})).await;
+    assert_eq!(api.get(&path).await["can_resume"], false);
 }

@@ -21,6 +21,8 @@ pub(crate) struct Interruption<'a> {
     pub(crate) user: &'a Username,
     /// The workflow, or `None` for the deployment's deletion.
     pub(crate) workflow: Option<&'a str>,
+    /// Whether the action is known to remove the deployment's resources.
+    pub(crate) is_removal: bool,
     /// Whether the action removes the deployment's children too.
     pub(crate) with_children: bool,
     /// The execution that has requested the action, followed by those that have requested that one.
@@ -42,6 +44,8 @@ struct InterruptionSql {
     deployment_row: &'static str,
     user: &'static str,
     workflow: &'static str,
+    is_removal: &'static str,
+    with_children: &'static str,
     requesters: &'static str,
     group: &'static str,
 }
@@ -50,12 +54,30 @@ struct InterruptionSql {
 const IS_PARENT: &str = "EXISTS (SELECT FROM inter_deployment_dependencies p
     WHERE p.source_row_id = i.source_row_id AND p.target_id = t.id AND p.dependency_creator LIKE 'component.%')";
 
+/// SQL condition: the parent labels lead from the source `s` to the target `t`.
+const IS_DESCENDANT: &str = "EXISTS (WITH RECURSIVE ancestors (id) AS (
+        SELECT s.id WHERE s.tenant_name = t.tenant_name
+        UNION SELECT label ->> 'value' FROM ancestors a
+            JOIN deployments d ON d.tenant_name = t.tenant_name AND d.id = a.id, jsonb_array_elements(d.labels) label
+        WHERE label ->> 'key' = 'csys-obj-parent')
+    SELECT FROM ancestors WHERE id = t.id)";
+
+/// SQL condition: the target `t` also depends on the source `s`, directly or indirectly.
+const IS_MUTUAL: &str = "EXISTS (WITH RECURSIVE used (id) AS (
+        SELECT t.id
+        UNION SELECT further.target_id FROM used
+            JOIN deployments d ON d.tenant_name = t.tenant_name AND d.id = used.id
+            JOIN inter_deployment_dependencies further ON further.source_row_id = d.row_id)
+    SELECT FROM used WHERE id = s.id)";
+
 /// Returns the `FROM` and `WHERE` clauses for the blocking dependencies `i` of sources `s` on the deployment `t`.
 fn blocking_dependencies(action: &InterruptionSql) -> String {
     let InterruptionSql {
         deployment_row,
         user,
         workflow,
+        is_removal,
+        with_children,
         requesters,
         group,
     } = action;
@@ -65,7 +87,8 @@ fn blocking_dependencies(action: &InterruptionSql) -> String {
     // With the credentials in `client`, an operation's request names no execution. A component then acts as the user
     // who has created the child.
     let may_be_parents_request = format!(
-        "{IS_PARENT} AND EXISTS (SELECT FROM users u WHERE u.username = {user} AND u.id IN (x.created_by, t.created_by))"
+        "{IS_PARENT} AND EXISTS (SELECT FROM users u WHERE u.username = {user}
+            AND u.id IN (x.created_by, t.created_by))"
     );
     let may_be_consumers_request = format!(
         "x.status NOT IN {INACTIVE} AND {IS_INTERRUPTING} AND EXISTS (SELECT FROM nodes n
@@ -80,6 +103,12 @@ fn blocking_dependencies(action: &InterruptionSql) -> String {
         "EXISTS (SELECT FROM executions x
             WHERE x.deployment_row_id = s.row_id AND x.execution_group_id = {group} AND x.status = 'terminated')"
     );
+    // A parent orders the workflows of its components itself.
+    let is_requesters_component = format!(
+        "EXISTS (SELECT FROM executions x JOIN inter_deployment_dependencies p ON p.source_row_id = x.deployment_row_id
+            WHERE x.id = ANY({requesters}) AND x.status NOT IN {ENDED} AND p.dependency_creator LIKE 'component.%'
+                AND p.tenant_name = s.tenant_name AND p.target_id = s.id)"
+    );
     let is_parent_on_other_manager = "s.row_id IS NULL AND i.dependency_creator LIKE 'component.%'";
     let is_uninstalled_reader = "i.dependency_creator LIKE '%.get_capability' AND s.row_id IS NOT NULL
         AND NOT EXISTS (SELECT FROM node_instances n
@@ -90,6 +119,7 @@ fn blocking_dependencies(action: &InterruptionSql) -> String {
         LEFT JOIN deployments s ON s.row_id = i.source_row_id
         WHERE t.row_id = {deployment_row} AND i.source_row_id IS DISTINCT FROM t.row_id AND {creator_sees_target}
             AND NOT {is_requester} AND NOT {has_succeeded_in_group} AND NOT ({is_parent_on_other_manager})
+            AND NOT ({with_children} AND {IS_DESCENDANT}) AND ({is_removal} OR NOT {is_requesters_component})
             AND NOT ({workflow} IS NOT DISTINCT FROM 'uninstall' AND {is_uninstalled_reader})"
     )
 }
@@ -98,12 +128,12 @@ fn blocking_dependencies(action: &InterruptionSql) -> String {
 const IS_INTERRUPTING: &str =
     "EXISTS (SELECT FROM execution_admissions own WHERE own.execution_id = x.id AND own.respects_dependents)";
 
-/// Returns SQL for whether the source `s` may be about to end its dependency. Nothing waits for a parent, because its
-/// operations wait for the child's executions.
+/// Returns SQL for whether the source `s` may be about to end its dependency. Nothing waits for a parent or within a
+/// cycle, because that source can itself be waiting for the target.
 fn may_leave() -> String {
     format!(
         "(NOT {IS_PARENT} AND EXISTS (SELECT FROM executions x WHERE x.deployment_row_id = s.row_id
-            AND x.status NOT IN {ENDED} AND x.status <> 'scheduled' AND {IS_INTERRUPTING}))"
+            AND x.status NOT IN {ENDED} AND x.status <> 'scheduled' AND {IS_INTERRUPTING}) AND NOT {IS_MUTUAL})"
     )
 }
 
@@ -113,6 +143,8 @@ pub(crate) fn waits_for_dependents() -> String {
         deployment_row: "e.deployment_row_id",
         user: "(SELECT username FROM users WHERE id = e.created_by)",
         workflow: "e.workflow_id",
+        is_removal: "e.workflow_id = 'uninstall'",
+        with_children: "e.workflow_id = 'uninstall' AND e.parameters @> '{\"recursive\": true}'",
         requesters: "admission.requesters",
         group: "e.execution_group_id",
     });
@@ -134,7 +166,8 @@ impl Store {
         let transaction = client.transaction().await?;
         let unforced = "SELECT coalesce(a.requesters, '{}') FROM executions e
             LEFT JOIN execution_admissions a ON a.execution_id = e.id
-            WHERE e.id = $1 AND NOT e.is_forced AND NOT (e.workflow_id = 'update' AND e.parameters @> '{\"force\": true}')";
+            WHERE e.id = $1 AND NOT e.is_forced
+                AND NOT (e.workflow_id = 'update' AND e.parameters @> '{\"force\": true}')";
         if let Some(row) = transaction.read_opt(unforced, &[&claim.id.0]).await? {
             let requesters: Vec<Uuid> = row.get(0);
             let removal = Interruption {
@@ -142,6 +175,7 @@ impl Store {
                 deployment: &claim.deployment,
                 user: &claim.creator,
                 workflow: Some(&claim.workflow),
+                is_removal: true,
                 with_children,
                 requesters: &requesters,
                 // A consumer that the group has installed again still needs these resources.
@@ -217,24 +251,28 @@ impl Interruption<'_> {
             deployment_row: "$1",
             user: "$2",
             workflow: "$3::text",
+            is_removal: "$8",
+            with_children: "$7",
             requesters: "$4",
             group: "$5",
         });
         let is_visible = row_visible_condition("s", "t.tenant_name", "$2");
         let sql = format!(
-            "SELECT i.dependency_creator, CASE WHEN {is_visible} THEN s.id
+            "SELECT substring(i.dependency_creator FROM '^[^.]*[.]?[^.]*'), CASE WHEN {is_visible} THEN s.id
                 WHEN s.id IS NULL AND i.tenant_name = t.tenant_name THEN 'EXTERNAL:' || i.external_source::text END,
                 bool_and({})
             {dependencies} GROUP BY 1, 2 ORDER BY 3, min(i.created_at), 1, 2 LIMIT $6",
             may_leave()
         );
-        let parameters: [&(dyn ToSql + Sync); 6] = [
+        let parameters: [&(dyn ToSql + Sync); 8] = [
             &self.deployment_row,
             self.user,
             &self.workflow,
             &self.requesters,
             &self.group,
             &MAX_LISTED,
+            &self.with_children,
+            &self.is_removal,
         ];
         let rows = transaction.read(&sql, &parameters).await?;
         let consumer = |row: &tokio_postgres::Row| (describe_consumer(row.get(0), row.get(1)), row.get(2));

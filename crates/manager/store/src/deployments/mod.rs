@@ -299,6 +299,7 @@ impl Store {
                 deployment: target.id(),
                 user: &target.reader().user,
                 workflow: None,
+                is_removal: true,
                 with_children: false,
                 requesters: &requesters(&transaction, target).await?,
                 group: None,

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use crate::connection::Transaction;
 use crate::deployments::dependents::{Dependents, Interruption};
 use crate::executions::execution_states::{ENDED, INACTIVE};
-use crate::executions::superseded::superseded_reason;
+use crate::executions::superseded::{replan_if_superseded, superseded_reason};
 use crate::{NewExecution, StoreError, WritableResource};
 
 /// An execution that is to begin.
@@ -51,14 +51,19 @@ struct Obstacles {
     dependents: Option<Dependents>,
     /// The ID of an update that was force-cancelled, and that of its execution.
     interrupted_update: Option<(String, Uuid)>,
-    unfinished_scaling: Option<Uuid>,
+    /// A node or group whose scaling has stopped halfway.
+    unfinished_scaling: Option<String>,
     /// The ID and the workflow of another execution.
     other_execution: Option<(Uuid, String)>,
 }
 
 pub(super) async fn admit(transaction: &Transaction<'_>, candidate: &Candidate) -> Result<Verdict, StoreError> {
     let obstacles = find_obstacles(transaction, candidate).await?;
-    Ok(decide(candidate, obstacles))
+    let verdict = decide(candidate, obstacles);
+    if candidate.is_resumed && matches!(verdict, Verdict::Begin) {
+        replan_if_superseded(transaction, candidate.id).await?;
+    }
+    Ok(verdict)
 }
 
 fn decide(candidate: &Candidate, obstacles: Obstacles) -> Verdict {
@@ -82,10 +87,10 @@ fn decide(candidate: &Candidate, obstacles: Obstacles) -> Verdict {
     }
     // The end of the scaling would restore or delete instances that the update has changed. Other workflows must run,
     // because a client installs the instances of its own modification with them.
-    if let Some(scaling) = obstacles.unfinished_scaling.filter(|_| candidate.workflow == "update") {
+    if let Some(entity) = obstacles.unfinished_scaling.filter(|_| candidate.workflow == "update") {
         return conflict(format!(
-            "the scaling {scaling} of deployment {deployment} is unfinished: resume it, or undo it by running `scale` \
-             with `abort_started=true` and `delta=0`"
+            "the scaling of {entity} in deployment {deployment} is unfinished: resume it, or undo it by running the \
+             workflow `scale` with `-p scalable_entity_name={entity} -p abort_started=true -p delta=0`"
         ));
     }
     if let Some((id, workflow)) = obstacles.other_execution.filter(|_| !candidate.is_forced) {
@@ -109,8 +114,10 @@ fn decide(candidate: &Candidate, obstacles: Obstacles) -> Verdict {
 async fn find_obstacles(transaction: &Transaction<'_>, candidate: &Candidate) -> Result<Obstacles, StoreError> {
     let sql = format!(
         "SELECT other.id AS other_id, other.workflow_id, interrupted.id AS update_id, interrupted.execution_id,
-            (SELECT m.id FROM deployment_modifications m WHERE m.deployment_row_id = $1 AND m.status = 'started'
-                AND NOT EXISTS (SELECT FROM executions e WHERE e.id = m.id AND e.status NOT IN {ENDED})) AS scaling_id
+            (SELECT entity FROM deployment_modifications m, jsonb_object_keys(m.modified_nodes) entity
+                WHERE m.deployment_row_id = $1 AND m.status = 'started'
+                    AND NOT EXISTS (SELECT FROM executions e WHERE e.id = m.id AND e.status NOT IN {ENDED})
+                LIMIT 1) AS unfinished_scaling
         FROM (SELECT) one
         LEFT JOIN (SELECT id, workflow_id FROM executions WHERE deployment_row_id = $1 AND id <> $2
             AND status NOT IN {ENDED} AND status <> 'scheduled' AND ($3 OR status <> 'queued') LIMIT 1) other ON true
@@ -126,7 +133,7 @@ async fn find_obstacles(transaction: &Transaction<'_>, candidate: &Candidate) ->
     let mut obstacles = Obstacles {
         other_execution: other_id.zip(row.get("workflow_id")),
         interrupted_update: update_id.zip(row.get("execution_id")),
-        unfinished_scaling: row.get("scaling_id"),
+        unfinished_scaling: row.get("unfinished_scaling"),
         ..Obstacles::default()
     };
     if candidate.is_resumed {
@@ -191,7 +198,8 @@ impl Candidate {
         let sql = "SELECT e.id, e.workflow_id AS workflow, e.execution_group_id AS group, d.row_id AS deployment_row,
                 d.id AS deployment, u.username AS user, e.is_forced, e.resume AS is_resumed,
                 e.parameters @> '{\"recursive\": true}' AS is_recursive,
-                coalesce(a.respects_dependents, false) AS respects_dependents, coalesce(a.requesters, '{}') AS requesters
+                coalesce(a.respects_dependents, false) AS respects_dependents,
+                coalesce(a.requesters, '{}') AS requesters
             FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id JOIN users u ON u.id = e.created_by
                 LEFT JOIN execution_admissions a ON a.execution_id = e.id
             WHERE e.id = ANY($1)";
@@ -208,6 +216,7 @@ impl Candidate {
     pub(super) fn resumed(self) -> Self {
         Self {
             is_resumed: true,
+            is_forced: false,
             ..self
         }
     }
@@ -218,6 +227,7 @@ impl Candidate {
             deployment: &self.deployment,
             user: &self.user,
             workflow: Some(&self.workflow),
+            is_removal: self.workflow == "uninstall",
             with_children: self.workflow == "uninstall" && self.is_recursive,
             requesters: &self.requesters,
             group: self.group,

@@ -149,8 +149,8 @@ impl Store {
     }
 
     /// Resumes a failed or cancelled execution with a new token. It is queued if it has to wait. Failed and rescheduled
-    /// operations that were not retried are reset to pending. With `reset_started`, operations that were in progress are
-    /// reset too. Returns `false` if the execution has another status.
+    /// operations that were not retried are reset to pending. With `reset_started`, operations that were in progress
+    /// are reset too. Returns `false` if the execution has another status.
     ///
     /// # Errors
     /// [`StoreError::Conflict`] or [`StoreError::InUse`] if the execution may not begin.
@@ -186,8 +186,9 @@ impl Store {
             return Ok(false);
         }
         let status = admit_resume(&transaction, id).await?;
+        // The user has forced the execution past the obstacles of that time, and not past those that have come since.
         let sql = "UPDATE executions SET status = $3, ended_at = NULL, error = NULL, resume = true, token_hash = $2,
-                owner = NULL, owner_epoch = owner_epoch + 1
+                is_forced = false, owner = NULL, owner_epoch = owner_epoch + 1
             WHERE id = $1";
         transaction.write(sql, &[&id.0, &token_hash, &status.as_str()]).await?;
         let states: &[&str] = if reset_started {
@@ -353,11 +354,16 @@ async fn restart_if_rolled_back(transaction: &Transaction<'_>, id: ExecutionId) 
         rolled_back += transaction.write(sql, &[&id.0]).await?;
     }
     if rolled_back > 0 {
-        let graphs = "DELETE FROM tasks_graphs WHERE execution_id = $1";
-        let counts = "UPDATE executions SET total_operations = 0, finished_operations = 0 WHERE id = $1";
-        for sql in [graphs, counts] {
-            transaction.write(sql, &[&id.0]).await?;
-        }
+        discard_graphs(transaction, id).await?;
+    }
+    Ok(())
+}
+
+async fn discard_graphs(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
+    let graphs = "DELETE FROM tasks_graphs WHERE execution_id = $1";
+    let counts = "UPDATE executions SET total_operations = 0, finished_operations = 0 WHERE id = $1";
+    for sql in [graphs, counts] {
+        transaction.write(sql, &[&id.0]).await?;
     }
     Ok(())
 }

@@ -33,7 +33,8 @@ impl Store {
                 UNION ALL
                 SELECT 2, CASE g.concurrency WHEN 0 THEN 'its group, which is paused'
                     ELSE 'a free slot in its group (concurrency ' || g.concurrency || ')' END, g.id, g.created_at, NULL
-                FROM e JOIN execution_groups g ON g.id = e.execution_group_id WHERE e.status = 'queued'
+                FROM e JOIN execution_groups g ON g.id = e.execution_group_id
+                WHERE e.status = 'queued' AND NOT {waits_for_dependents}
                 UNION ALL
                 SELECT 3, 'a manager', NULL, e.created_at, NULL FROM e WHERE status = 'pending'
                 UNION ALL

@@ -19,8 +19,8 @@ use crate::{Store, StoreError};
 /// Keeps a promotion short, because other tenants' executions wait for its end. Its notifications cause the next one.
 const MAX_PROMOTIONS_PER_TENANT: usize = 200;
 
-/// Selects the executions whose turn has come: the first of each deployment, up to each group's concurrency limit. Those
-/// that the admission would tell to wait are skipped, because they may be waiting for one that is behind them.
+/// Selects the executions whose turn has come: the first of each deployment, up to each group's concurrency limit.
+/// Those that the admission would tell to wait are skipped, because they may be waiting for one that is behind them.
 static SELECT_STARTABLE: LazyLock<String> = LazyLock::new(|| {
     let waits_for_dependents = waits_for_dependents();
     format!(

@@ -20,40 +20,95 @@ const INSTANCE: &str = "coalesce(nullif(o.parameters ->> 'instance', ''),
 const CHANGES_INSTANCE: &str = "(o.type = 'SetNodeInstanceStateTask' OR o.parameters @? '$.milestones[*].state'
     OR o.parameters ->> 'operation' = 'cloudify.interfaces.lifecycle.heal')";
 
-/// Returns SQL that selects the reason why the execution `$1` is superseded, if it is.
-///
-/// An update or scaling that was rolled back is planned again. An interrupted update must stay resumable, because
-/// nothing else ends it.
-fn reason_sql() -> String {
+/// SQL condition: the scaling of execution `$1` is still open, but an install has started all instances.
+const IS_COMPLETED_SCALING: &str = "EXISTS (SELECT FROM deployment_modifications m
+    WHERE m.id = $1 AND m.status = 'started' AND NOT EXISTS (
+        SELECT FROM node_instances i WHERE i.deployment_row_id = m.deployment_row_id AND i.state <> 'started'))";
+
+/// Returns a `WITH` clause for the execution `$1`. `planned` has the instances of its graphs, and `changes` what later
+/// executions have done to them, or to other instances that need one whose work is unfinished.
+fn later_changes_sql() -> String {
     format!(
         "WITH planned AS (
             SELECT {INSTANCE} AS instance, min(g.created_at) AS at, bool_or(o.state <> 'succeeded') AS is_unfinished
             FROM tasks_graphs g JOIN operations o ON o.tasks_graph_id = g.id
-            WHERE g.execution_id = $1 AND {INSTANCE} IS NOT NULL
-                AND NOT EXISTS (SELECT FROM deployment_updates WHERE execution_id = $1)
-                AND NOT EXISTS (SELECT FROM deployment_modifications WHERE id = $1 AND status = 'rolledback')
-            GROUP BY 1)
+            WHERE g.execution_id = $1 AND {INSTANCE} IS NOT NULL GROUP BY 1),
+        concerned AS (
+            SELECT instance, at FROM planned
+            UNION ALL
+            SELECT i.id, planned.at FROM executions e JOIN node_instances i USING (deployment_row_id),
+                jsonb_path_query(i.relationships, '$[*].target_id') target, planned
+            WHERE e.id = $1 AND i.state NOT IN ('uninitialized', 'deleted') AND planned.is_unfinished
+                AND planned.instance = target #>> '{{}}'),
+        changes AS (
+            SELECT later.id, later.workflow_id, concerned.instance FROM executions e
+                JOIN executions later ON later.deployment_row_id = e.deployment_row_id AND later.id <> e.id
+                JOIN tasks_graphs g ON g.execution_id = later.id JOIN operations o ON o.tasks_graph_id = g.id
+                JOIN concerned ON concerned.instance = {INSTANCE}
+            WHERE e.id = $1 AND NOT later.is_dry_run AND later.workflow_id NOT IN ({CHECKS})
+                AND coalesce(later.ended_at, 'infinity') > (SELECT min(at) FROM planned)
+                AND o.state = 'succeeded' AND {CHANGES_INSTANCE}
+                AND coalesce(o.ended_at, later.ended_at, 'infinity') > concerned.at)"
+    )
+}
+
+/// Returns SQL that selects the reason why the execution `$1` is superseded, if it is.
+fn reason_sql() -> String {
+    // Every update, and a scaling that was rolled back or completed, can be planned again.
+    let continues_its_graphs = format!(
+        "e.id = $1 AND NOT EXISTS (SELECT FROM deployment_updates WHERE execution_id = $1)
+            AND NOT EXISTS (SELECT FROM deployment_modifications WHERE id = $1 AND status = 'rolledback')
+            AND NOT {IS_COMPLETED_SCALING}"
+    );
+    format!(
+        "{}
         SELECT format('Cannot run update %s: the blueprint or the inputs of deployment %s have changed since it was \
             requested, and it could undo that change. Start a new update instead', u.id, d.id)
         {UPDATE_OF_EXECUTION} AND {HAS_OTHER_START}
         UNION ALL
-        SELECT format('Cannot resume execution %s: the later execution %s (%s) has changed its instance %s. \
-            Start %s again instead', e.id, later.id, later.workflow_id, planned.instance, e.workflow_id)
-        FROM executions e
-            JOIN executions later ON later.deployment_row_id = e.deployment_row_id AND later.id <> e.id
-            JOIN tasks_graphs g ON g.execution_id = later.id JOIN operations o ON o.tasks_graph_id = g.id
-            JOIN planned ON planned.instance = {INSTANCE}
-        WHERE e.id = $1 AND NOT later.is_dry_run AND later.workflow_id NOT IN ({CHECKS})
-            AND coalesce(later.ended_at, 'infinity') > (SELECT min(at) FROM planned)
-            AND o.state = 'succeeded' AND {CHANGES_INSTANCE}
-            AND coalesce(o.ended_at, later.ended_at, 'infinity') > planned.at
+        SELECT format('Cannot resume execution %s: the later execution %s (%s) has changed the instance %s. \
+            Start %s again instead', e.id, changes.id, changes.workflow_id, changes.instance, e.workflow_id)
+        FROM executions e, changes WHERE {continues_its_graphs}
         UNION ALL
         SELECT format('Cannot resume execution %s: its instance %s has been removed. Start %s again instead',
             e.id, planned.instance, e.workflow_id)
-        FROM executions e, planned WHERE e.id = $1 AND planned.is_unfinished AND NOT EXISTS (
+        FROM executions e, planned WHERE {continues_its_graphs} AND planned.is_unfinished AND NOT EXISTS (
             SELECT FROM node_instances i WHERE i.deployment_row_id = e.deployment_row_id AND i.id = planned.instance)
-        LIMIT 1"
+        LIMIT 1",
+        later_changes_sql()
     )
+}
+
+/// Lets an unfinished update or scaling plan its phases again if later work has changed its instances. Only its resume
+/// can finish it, so that is not refused.
+pub(super) async fn replan_if_superseded(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
+    let scaling = format!(
+        "{} SELECT FROM changes WHERE {IS_COMPLETED_SCALING} LIMIT 1",
+        later_changes_sql()
+    );
+    let is_superseded_scaling = transaction.read_opt(&scaling, &[&id.0]).await?.is_some();
+    if is_superseded_scaling || adapt_superseded_update(transaction, id).await? {
+        super::discard_graphs(transaction, id).await?;
+    }
+    Ok(())
+}
+
+/// Keeps a superseded update, and its rollback, from installing what has been uninstalled since. Returns whether the
+/// execution is such an update.
+async fn adapt_superseded_update(transaction: &Transaction<'_>, id: ExecutionId) -> Result<bool, StoreError> {
+    let sql = format!(
+        "{},
+        running AS (
+            SELECT coalesce(jsonb_agg(i.id) FILTER (WHERE i.state = 'started'), '[]') AS ids,
+                coalesce(bool_and(i.state = 'started' OR u.difference -> 'removed' ? i.id), false) AS is_complete
+            FROM deployment_updates u JOIN node_instances i ON i.deployment_row_id = u.deployment_row_id
+            WHERE u.execution_id = $1 AND u.difference -> 'started' ? i.id)
+        UPDATE deployment_updates SET difference = difference || jsonb_build_object('started', running.ids,
+            'added', CASE WHEN running.is_complete AND running.ids <> '[]' THEN difference -> 'added' ELSE '[]' END)
+        FROM running WHERE execution_id = $1 AND before IS NOT NULL AND EXISTS (SELECT FROM changes)",
+        later_changes_sql()
+    );
+    Ok(transaction.write(&sql, &[&id.0]).await? > 0)
 }
 
 pub(super) async fn superseded_reason(

@@ -71,6 +71,17 @@ impl Fixture {
         client.query_one(sql, &[&id.0]).await.unwrap().get(0)
     }
 
+    /// Stores a dependency as an update does, which does not look for cycles.
+    async fn read_capability(&self, source: &str, target: &str, operation: &str) {
+        self.sql(&format!(
+            "INSERT INTO inter_deployment_dependencies (tenant_name, created_by, source_row_id, target_id,
+                dependency_creator)
+            SELECT tenant_name, 0, row_id, '{target}', 'nodes.a.operations.{operation}.get_capability'
+            FROM deployments WHERE id = '{source}'"
+        ))
+        .await;
+    }
+
     async fn connect(&self, consumer: &str) {
         let dependency = NewDependency {
             creator: "sharedresource.database".into(),
@@ -135,14 +146,15 @@ impl Fixture {
                 let update = new_update(&empty_update_start());
                 self.store.update_create(&update, None).await.unwrap();
                 self.sql(&format!(
-                    "UPDATE deployment_updates SET execution_id = '{active}', state = 'executing_workflow', before = '{{}}'"
+                    "UPDATE deployment_updates SET execution_id = '{active}', state = 'executing_workflow',
+                        before = '{{}}'"
                 ))
                 .await;
             }
             "is unfinished" => {
                 self.sql(&format!(
                     "INSERT INTO deployment_modifications (id, deployment_row_id, modified_nodes, node_instances)
-                    SELECT '{active}', row_id, '{{}}', '{{}}' FROM deployments WHERE id = 'dep'"
+                    SELECT '{active}', row_id, '{{\"a\": {{}}}}', '{{}}' FROM deployments WHERE id = 'dep'"
                 ))
                 .await;
             }
@@ -236,4 +248,75 @@ async fn a_group_runs_a_consumer_first_and_its_provider_only_after_a_success() {
         fixture.end(consumer, end).await;
         assert!(fixture.outcome(provider).await.starts_with(expected), "{end}");
     }
+}
+
+#[tokio::test]
+async fn deployments_that_depend_on_each_other_are_refused_instead_of_waiting() {
+    let fixture = Fixture::new().await;
+    fixture.connect("web").await;
+    fixture.sql("UPDATE node_instances SET state = 'started'").await;
+    for operation in ["create", "start"] {
+        fixture.read_capability("dep", "web", operation).await;
+    }
+    let members = vec![queued("dep", "uninstall"), queued("web", "uninstall")];
+    let ids = [members[0].id, members[1].id];
+    fixture.start_group(members).await;
+    for id in ids {
+        let outcome = fixture.outcome(id).await;
+        assert!(outcome.contains("[1] ") && !outcome.contains("[2] "), "{outcome}");
+    }
+}
+
+#[tokio::test]
+async fn only_consumers_outside_its_descendants_block_a_recursive_uninstall() {
+    let fixture = Fixture::new().await;
+    let set_parent = async |child: &str, parent: &str| {
+        let labels = json!([{"key": "csys-obj-parent", "value": parent}]);
+        let sql = format!("UPDATE deployments SET labels = '{labels}' WHERE id = '{child}'");
+        fixture.sql(&sql).await;
+    };
+    let recursive = NewExecution {
+        parameters: json!({"recursive": true}),
+        ..execution("dep", "uninstall")
+    };
+    set_parent("portal", "dep").await;
+    fixture.connect("web").await;
+    let refused = fixture.store.execution_create(&recursive).await;
+    assert!(matches!(refused, Err(StoreError::InUse(_))), "{refused:?}");
+
+    set_parent("web", "portal").await;
+    assert_eq!(fixture.outcome(fixture.create(recursive).await).await, "pending");
+}
+
+#[tokio::test]
+async fn a_resume_does_not_keep_the_force_of_its_request() {
+    let fixture = Fixture::new().await;
+    let forced = NewExecution {
+        force: true,
+        ..execution("dep", "install")
+    };
+    let id = fixture.create(forced).await;
+    fixture.end(id, "failed").await;
+    fixture.create(execution("dep", "install")).await;
+    let target = proofs::object_with_id(TENANT, id);
+    fixture.store.execution_resume(&target, id, "h", false).await.unwrap();
+    assert_eq!(fixture.outcome(id).await, "queued");
+}
+
+#[tokio::test]
+async fn a_parent_may_stop_but_not_uninstall_a_component_that_a_sibling_uses() {
+    let fixture = Fixture::new().await;
+    fixture.connect("web").await;
+    fixture.read_capability("portal", "web", "create").await;
+    fixture
+        .sql("UPDATE inter_deployment_dependencies SET dependency_creator = 'component.web' WHERE target_id = 'web'")
+        .await;
+    let parent = fixture.create(execution("portal", "stop")).await;
+    let request = |workflow| NewExecution {
+        deployment: proofs::object_for_execution(TENANT, "dep", parent),
+        ..queued("dep", workflow)
+    };
+    let refused = fixture.store.execution_create(&request("uninstall")).await;
+    assert!(matches!(refused, Err(StoreError::InUse(_))), "{refused:?}");
+    assert_eq!(fixture.outcome(fixture.create(request("stop")).await).await, "pending");
 }
