@@ -91,9 +91,9 @@ async fn deploy(store: &Store, tenant: &str, id: &str, visibility: Visibility, c
     let on_host = json!([{"target_name": "host", "target_id": format!("host_{id}1"), "type": "t"}]);
     let mut instances: Vec<NewInstance> = (1..=3).map(|index| instance("bed", index, on_host.clone())).collect();
     instances.push(instance("host", 1, json!([])));
-    let labels = match id {
-        "env" => json!([]),
-        _ => json!([{"key": "csys-obj-parent", "value": "env"}]),
+    let labels = match tenant == TENANT && id != "env" {
+        true => json!([{"key": "csys-obj-parent", "value": "env"}]),
+        false => json!([]),
     };
     let deployment = NewDeployment {
         display_name: format!("The {id}"),
