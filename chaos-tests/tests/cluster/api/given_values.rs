@@ -335,7 +335,7 @@ async fn given_inputs_are_inferred_without_a_record_and_from_an_outdated_one() {
     let path = format!("/deployment-updates/{}", started["id"].as_str().unwrap());
     assert_eq!(api.get(&path).await["old_given_inputs"], inputs);
 
-    // An update on version 0.6 sets an input, derives no other input again, and leaves the record as it is.
+    // An update on version 0.6 sets an input, but changes neither the derived inputs nor `given_values`.
     let set_port = r#"UPDATE deployments SET inputs = inputs || '{"port": 81}' WHERE id = 'shop'"#;
     sql(&test, set_port).await;
     let before = deployment(&api, "shop").await;

@@ -39,7 +39,7 @@ pub struct GivenRecord {
 }
 
 impl Store {
-    /// Returns the record of a deployment, which is empty if the deployment has none.
+    /// Returns a deployment's given values, which are empty if none are stored.
     pub async fn given_record_get(&self, tenant: &TenantName, id: &DeploymentId) -> Result<GivenRecord, StoreError> {
         let sql = format!(
             "SELECT g.inputs, g.display_name, g.labels, (g.inputs_digest = {INPUTS_DIGEST}) IS TRUE AS is_current
@@ -61,7 +61,7 @@ impl Store {
     }
 }
 
-/// Stores the record of a new deployment.
+/// Stores the given values of a new deployment.
 pub(super) async fn insert_given_values(
     transaction: &Transaction<'_>,
     deployment: i64,

@@ -1,4 +1,4 @@
-//! Tests the record by which the managers tell a backlog of due schedules from an outage.
+//! Tests the stored poll times, which distinguish a backlog of due schedules from an outage.
 
 use conclave_store::BacklogEntry;
 
