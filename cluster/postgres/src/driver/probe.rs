@@ -34,6 +34,8 @@ pub(super) struct Waits {
     wal: WaitTimer,
     /// The driver's status query of a server that has answered it before.
     pub(super) status: WaitTimer,
+    /// The driver's next answer from the server, also while a step keeps the driver from asking.
+    next_answer: WaitTimer,
     /// A new connection and a query.
     response: WaitTimer,
     /// The receipt or the replay of WAL on a standby that is connected to its primary.
@@ -64,10 +66,15 @@ impl Waits {
             .max_by_key(|(_, wait)| *wait)
     }
 
+    pub(super) fn record_answer_to_driver(&self) {
+        self.next_answer.set_waiting(false);
+        self.next_answer.set_waiting(true);
+    }
+
     /// Returns whether clients should give up. That takes longer than a failover, because a server that is not
-    /// replaced may only be slow, like all the others.
-    pub(super) fn is_hung_for_clients(&self) -> bool {
-        self.status.current() >= SERVER_TIMEOUT.get()
+    /// replaced may only be slow, like all the others. One that only accepts no new connections keeps its clients.
+    fn is_hung_for_clients(&self) -> bool {
+        self.response.current().min(self.next_answer.current()) >= SERVER_TIMEOUT.get()
     }
 
     pub(super) fn stall(&self) -> Stall {
@@ -121,6 +128,9 @@ impl Work for Probe {
                 Err(error.into())
             }
         };
+        // The driver cannot do this, because its step may be waiting for the same server.
+        let is_hung = self.shared.waits.is_hung_for_clients();
+        self.shared.change_gates(|gates| gates.close_if_hung(is_hung));
         if self.shared.waits.hung().is_some() {
             allow_blocking(self.kill_hung_server()).await;
         }
@@ -206,6 +216,20 @@ mod tests {
             tokio::time::advance(INTERVAL).await;
         }
         waits.hung().map(|(probe, _)| probe)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_give_up_only_if_neither_the_probe_nor_the_driver_gets_an_answer() {
+        for (is_probe_answered, is_driver_answered) in [(false, false), (false, true), (true, false)] {
+            let waits = Waits::default();
+            waits.record_answer_to_driver();
+            waits.response.set_waiting(!is_probe_answered);
+            tokio::time::advance(SERVER_TIMEOUT.get()).await;
+            if is_driver_answered {
+                waits.record_answer_to_driver();
+            }
+            assert_eq!(waits.is_hung_for_clients(), !is_probe_answered && !is_driver_answered);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -49,6 +49,9 @@ impl DriverTask {
 
     pub(super) fn record_query(&mut self, outcome: QueryOutcome) {
         self.driver_state.record_query(outcome);
+        if outcome == QueryOutcome::Answered {
+            self.shared.waits.record_answer_to_driver();
+        }
         if outcome != QueryOutcome::Inconclusive {
             self.shared.waits.status.set_waiting(false);
         }

@@ -74,8 +74,6 @@ impl DriverTask {
         self.open_upstream(&goal, promised_epoch);
         let server_state = shutdown.run_until(self.view()).await?;
         if server_state.is_none() && self.driver_state.is_server_up() {
-            let is_hung = self.shared.waits.is_hung_for_clients();
-            self.shared.change_gates(|gates| gates.close_if_hung(is_hung));
             return Some(FAST_TICK);
         }
         let database = self.shared.database_state();
