@@ -25,7 +25,10 @@ macro_rules! features {
     };
 }
 
-features! {}
+features! {
+    /// API tokens that are limited to one tenant and role. Version 0.6 would reject them, and fail their executions.
+    LimitedTokens since 7,
+}
 
 impl Feature {
     pub const fn is_enabled_in(self, cluster_version: u32) -> bool {
