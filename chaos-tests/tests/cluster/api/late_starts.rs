@@ -82,9 +82,12 @@ async fn an_update_installs_a_new_node_only_if_what_it_needs_is_installed() {
     assert_eq!(state(&api, "before_install").await, "uninitialized");
     assert!(api.log(&update).await.contains("Run the `install` workflow"));
 
-    api.run_failing("shop", "install", json!({}), "create").await;
+    let failed = api.run_failing("shop", "install", json!({}), "create").await;
     nodes.extend([("on_failed", "web"), ("on_started", "database")]);
     add_nodes(&api, "v3", &nodes).await;
+    let control = format!("POST /executions/{}", failed["id"].as_str().unwrap());
+    api.assert_rejected(&control, json!({"action": "resume"}), &["has added instances"])
+        .await;
     assert_eq!(state(&api, "on_failed").await, "uninitialized");
     assert_eq!(state(&api, "on_started").await, "started");
 

@@ -149,7 +149,10 @@ pub fn summarize_error(error: &str) -> String {
     // An update quotes the failed task below its own message.
     let quoted = || split_task(message.split_once("\nTask failed: ")?.1);
     let Some((instance, operation, rest)) = split_task(message).or_else(quoted) else {
-        return crate::without_escape_codes(message.lines().next().unwrap_or_default());
+        // A line that ends with a colon introduces a list, such as that of the dependents.
+        let introduces_list = message.lines().next().is_some_and(|line| line.ends_with(':'));
+        let lines = Vec::from_iter(message.lines().take(1 + usize::from(introduces_list)));
+        return crate::without_escape_codes(&lines.join(" "));
     };
     // The other failures follow, each starting with its own task.
     let mut lines = rest.lines();
@@ -212,6 +215,10 @@ mod tests {
         let script = "s.run (db_1:a.b.start): ProcessException `command: x.sh, exit_code: 2, \
             stdout: applying 41\napplying 42\n, stderr: connecting\nFATAL: wrong password\n`";
         for (error, expected) in [
+            (
+                "others depend on it:\n[1] a\n[2] b".into(),
+                "others depend on it: [1] a",
+            ),
             (
                 format!("Task failed: {script}"),
                 "start failed on db_1: FATAL: wrong password (exit code 2)",

@@ -34,12 +34,12 @@ pub fn object_with_id<Id: ObjectId>(tenant_name: &str, id: Id) -> WritableResour
 
 /// Returns the proof of a request that an operation of this execution has sent.
 #[must_use]
-pub fn object_for_execution<Id: ObjectId + for<'a> From<&'a str>>(
+pub fn object_for_execution<Id: ObjectId>(
     tenant_name: &str,
-    id: &str,
+    id: Id,
     execution: conclave_types::ExecutionId,
 ) -> WritableResource<Id> {
-    WritableResource::unchecked(tenant(tenant_name).requested_by(Some(execution)), id.into())
+    WritableResource::unchecked(tenant(tenant_name).requested_by(Some(execution)), id)
 }
 
 /// Declares a value free of secrets.

@@ -203,7 +203,8 @@ impl Executor {
             allow_custom_parameters: true,
             force: false,
             ignore_dependents: request.parameters.force,
-            queue: false,
+            // A plugin update waits for a busy deployment.
+            queue: request.plugins_update.is_some(),
             scheduled_for: None,
             group: request.group,
             wait_after_fail: DEFAULT_WAIT_AFTER_FAIL,

@@ -170,10 +170,9 @@ impl Executor {
             Ok(self.update_create(&target, &request, plan, Default::default()).await?)
         };
         match start.await {
-            // A conflict means that another execution of the deployment is active, or that another manager was faster.
-            // The next poll checks again.
-            Ok(_) | Err(UpdateError::Store(StoreError::Conflict(_))) => Ok(()),
+            Ok(_) => Ok(()),
             Err(UpdateError::Store(error)) if error.is_transient() => Err(error),
+            // The rejection has no effect if the reason is that another manager was faster.
             Err(error) => {
                 self.store()
                     .plugins_update_reject(update, tenant, &deployment.id, &error.to_string())

@@ -19,6 +19,8 @@ pub(crate) struct Interruption<'a> {
     pub(crate) deployment_row: i64,
     pub(crate) deployment: &'a DeploymentId,
     pub(crate) user: &'a Username,
+    /// Whether a refusal becomes an execution's error, which other users of the tenant can read.
+    pub(crate) is_refusal_stored: bool,
     /// The workflow, or `None` for the deployment's deletion.
     pub(crate) workflow: Option<&'a str>,
     /// Whether the action is known to remove the deployment's resources.
@@ -26,7 +28,8 @@ pub(crate) struct Interruption<'a> {
     /// Whether the action removes the deployment's children too.
     pub(crate) with_children: bool,
     /// The execution that has requested the action, followed by those that have requested that one.
-    pub(crate) requesters: &'a [Uuid],
+    /// It is `None` for an execution whose request has not recorded that.
+    pub(crate) requesters: Option<&'a [Uuid]>,
     /// The execution group, whose request has also named its other members.
     pub(crate) group: Option<Uuid>,
 }
@@ -62,13 +65,11 @@ const IS_DESCENDANT: &str = "EXISTS (WITH RECURSIVE ancestors (id) AS (
         WHERE label ->> 'key' = 'csys-obj-parent')
     SELECT FROM ancestors WHERE id = t.id)";
 
-/// SQL condition: the target `t` also depends on the source `s`, directly or indirectly.
-const IS_MUTUAL: &str = "EXISTS (WITH RECURSIVE used (id) AS (
-        SELECT t.id
-        UNION SELECT further.target_id FROM used
-            JOIN deployments d ON d.tenant_name = t.tenant_name AND d.id = used.id
-            JOIN inter_deployment_dependencies further ON further.source_row_id = d.row_id)
-    SELECT FROM used WHERE id = s.id)";
+/// SQL condition: the source `s` has a `client` with credentials of its own. The requests of such an operation name no
+/// execution.
+const HAS_CLIENT: &str = "(EXISTS (SELECT FROM nodes n WHERE n.deployment_row_id = s.row_id
+        AND (n.properties -> 'client' NOT IN ('{}', 'null') OR n.operations @? '$.*.inputs.client'))
+    OR EXISTS (SELECT FROM node_instances n WHERE n.deployment_row_id = s.row_id AND n.runtime_properties ? 'client'))";
 
 /// Returns the `FROM` and `WHERE` clauses for the blocking dependencies `i` of sources `s` on the deployment `t`.
 fn blocking_dependencies(action: &InterruptionSql) -> String {
@@ -84,11 +85,10 @@ fn blocking_dependencies(action: &InterruptionSql) -> String {
     // A blueprint can name any deployment, so a dependency counts only if its creator can see the target.
     let creator = "(SELECT u.username FROM users u WHERE u.id = i.created_by)";
     let creator_sees_target = row_visible_condition("t", "i.tenant_name", creator);
-    // With the credentials in `client`, an operation's request names no execution. A component then acts as the user
-    // who has created the child.
+    // A component acts as the creator of its execution, or as the user in `client`, who has created the child.
     let may_be_parents_request = format!(
-        "{IS_PARENT} AND EXISTS (SELECT FROM users u WHERE u.username = {user}
-            AND u.id IN (x.created_by, t.created_by))"
+        "{IS_PARENT} AND ({requesters}::uuid[] IS NULL OR {HAS_CLIENT})
+            AND EXISTS (SELECT FROM users u WHERE u.username = {user} AND u.id IN (x.created_by, t.created_by))"
     );
     let may_be_consumers_request = format!(
         "x.status NOT IN {INACTIVE} AND {IS_INTERRUPTING} AND EXISTS (SELECT FROM nodes n
@@ -112,7 +112,9 @@ fn blocking_dependencies(action: &InterruptionSql) -> String {
     let is_parent_on_other_manager = "s.row_id IS NULL AND i.dependency_creator LIKE 'component.%'";
     let is_uninstalled_reader = "i.dependency_creator LIKE '%.get_capability' AND s.row_id IS NOT NULL
         AND NOT EXISTS (SELECT FROM node_instances n
-            WHERE n.deployment_row_id = s.row_id AND n.state NOT IN ('uninitialized', 'deleted'))";
+            WHERE n.deployment_row_id = s.row_id AND n.state NOT IN ('uninitialized', 'deleted'))
+        AND NOT EXISTS (SELECT FROM executions x WHERE x.deployment_row_id = s.row_id AND x.workflow_id = 'install'
+            AND x.status IN ('pending', 'started') AND NOT x.is_dry_run)";
     format!(
         "FROM deployments t JOIN inter_deployment_dependencies i ON i.target_id = t.id
             AND (i.tenant_name = t.tenant_name OR t.visibility = 'global')
@@ -128,12 +130,44 @@ fn blocking_dependencies(action: &InterruptionSql) -> String {
 const IS_INTERRUPTING: &str =
     "EXISTS (SELECT FROM execution_admissions own WHERE own.execution_id = x.id AND own.respects_dependents)";
 
-/// Returns SQL for whether the source `s` may be about to end its dependency. Nothing waits for a parent or within a
-/// cycle, because that source can itself be waiting for the target.
+/// Returns SQL for whether the source `s` may be about to end its dependency, through its own execution or that of a
+/// deployment which has it as a component. Nothing waits for a deployment that contains the target `t`, or that the
+/// target depends on, because its execution can itself be waiting for the target.
 fn may_leave() -> String {
+    let with_containers = |name: &str, deployment: &str| {
+        format!(
+            "{name} (row_id, id) AS (SELECT {deployment}.row_id, {deployment}.id
+                UNION SELECT d.row_id, d.id FROM {name} part
+                    JOIN inter_deployment_dependencies p ON p.tenant_name = {deployment}.tenant_name
+                        AND p.target_id = part.id AND p.dependency_creator LIKE 'component.%'
+                    JOIN deployments d ON d.row_id = p.source_row_id)"
+        )
+    };
     format!(
-        "(NOT {IS_PARENT} AND EXISTS (SELECT FROM executions x WHERE x.deployment_row_id = s.row_id
-            AND x.status NOT IN {ENDED} AND x.status <> 'scheduled' AND {IS_INTERRUPTING}) AND NOT {IS_MUTUAL})"
+        "EXISTS (WITH RECURSIVE {}, {}, used (id) AS (
+                SELECT t.id
+                UNION SELECT further.target_id FROM used
+                    JOIN deployments d ON d.tenant_name = t.tenant_name AND d.id = used.id
+                    JOIN inter_deployment_dependencies further ON further.source_row_id = d.row_id)
+            SELECT FROM sources JOIN executions x ON x.deployment_row_id = sources.row_id
+            WHERE x.status NOT IN {ENDED} AND x.status <> 'scheduled' AND {IS_INTERRUPTING}
+                AND NOT EXISTS (SELECT FROM targets WHERE targets.row_id = sources.row_id)
+                AND NOT EXISTS (SELECT FROM used WHERE used.id = sources.id))",
+        with_containers("sources", "s"),
+        with_containers("targets", "t"),
+    )
+}
+
+/// Returns SQL for whether an execution would install a reader of capabilities while their deployment is being
+/// uninstalled. The arguments are SQL too. The consumer of an on-demand resource waits in its own operation instead.
+pub(crate) fn is_provider_being_removed(deployment_row: &str, workflow: &str) -> String {
+    format!(
+        "({workflow} = 'install' AND EXISTS (SELECT FROM inter_deployment_dependencies i
+            JOIN deployments t ON t.id = i.target_id AND (t.tenant_name = i.tenant_name OR t.visibility = 'global')
+            JOIN executions x ON x.deployment_row_id = t.row_id AND x.status NOT IN {INACTIVE}
+            WHERE i.source_row_id = {deployment_row} AND i.dependency_creator LIKE '%.get_capability'
+                AND t.row_id <> i.source_row_id AND x.workflow_id = 'uninstall' AND NOT x.is_dry_run
+                AND NOT t.labels @> '[{{\"key\": \"csys-obj-type\", \"value\": \"on-demand-resource\"}}]' OFFSET 0))"
     )
 }
 
@@ -164,20 +198,21 @@ impl Store {
     pub async fn dependents_check(&self, claim: &ClaimedExecution, with_children: bool) -> Result<(), StoreError> {
         let mut client = self.writer(&Bookkeeping).await?;
         let transaction = client.transaction().await?;
-        let unforced = "SELECT coalesce(a.requesters, '{}') FROM executions e
+        let unforced = "SELECT a.requesters FROM executions e
             LEFT JOIN execution_admissions a ON a.execution_id = e.id
             WHERE e.id = $1 AND NOT e.is_forced
                 AND NOT (e.workflow_id = 'update' AND e.parameters @> '{\"force\": true}')";
         if let Some(row) = transaction.read_opt(unforced, &[&claim.id.0]).await? {
-            let requesters: Vec<Uuid> = row.get(0);
+            let requesters: Option<Vec<Uuid>> = row.get(0);
             let removal = Interruption {
                 deployment_row: claim.deployment_row_id,
                 deployment: &claim.deployment,
                 user: &claim.creator,
+                is_refusal_stored: true,
                 workflow: Some(&claim.workflow),
                 is_removal: true,
                 with_children,
-                requesters: &requesters,
+                requesters: requesters.as_deref(),
                 // A consumer that the group has installed again still needs these resources.
                 group: None,
             };
@@ -227,7 +262,7 @@ impl Interruption<'_> {
         if self.with_children {
             return Ok(Vec::new());
         }
-        let child = id_if_visible("c", "t.tenant_name", "$4");
+        let child = id_if_visible("c", "t.tenant_name", &reader_of_refusal("$4", "$5"));
         let sql = format!(
             "SELECT {child} FROM deployments t
             JOIN deployments c ON c.tenant_name = t.tenant_name AND c.row_id <> t.row_id
@@ -238,7 +273,16 @@ impl Interruption<'_> {
         );
         let is_workflow = self.workflow.is_some();
         let rows = transaction
-            .read(&sql, &[&self.deployment_row, &MAX_LISTED, &is_workflow, self.user])
+            .read(
+                &sql,
+                &[
+                    &self.deployment_row,
+                    &MAX_LISTED,
+                    &is_workflow,
+                    self.user,
+                    &self.is_refusal_stored,
+                ],
+            )
             .await?;
         let parent = self.deployment;
         let describe = |child: &str| format!("Deployment `{parent}` is the parent of deployment {child}");
@@ -256,7 +300,7 @@ impl Interruption<'_> {
             requesters: "$4",
             group: "$5",
         });
-        let is_visible = row_visible_condition("s", "t.tenant_name", "$2");
+        let is_visible = row_visible_condition("s", "t.tenant_name", &reader_of_refusal("$2", "$9"));
         let sql = format!(
             "SELECT substring(i.dependency_creator FROM '^[^.]*[.]?[^.]*'), CASE WHEN {is_visible} THEN s.id
                 WHEN s.id IS NULL AND i.tenant_name = t.tenant_name THEN 'EXTERNAL:' || i.external_source::text END,
@@ -264,7 +308,7 @@ impl Interruption<'_> {
             {dependencies} GROUP BY 1, 2 ORDER BY 3, min(i.created_at), 1, 2 LIMIT $6",
             may_leave()
         );
-        let parameters: [&(dyn ToSql + Sync); 8] = [
+        let parameters: [&(dyn ToSql + Sync); 9] = [
             &self.deployment_row,
             self.user,
             &self.workflow,
@@ -273,11 +317,18 @@ impl Interruption<'_> {
             &MAX_LISTED,
             &self.with_children,
             &self.is_removal,
+            &self.is_refusal_stored,
         ];
         let rows = transaction.read(&sql, &parameters).await?;
         let consumer = |row: &tokio_postgres::Row| (describe_consumer(row.get(0), row.get(1)), row.get(2));
         Ok(rows.iter().map(consumer).collect())
     }
+}
+
+/// Returns SQL for the user whose view a refusal has. A stored one names no private deployment, unless the target `t`
+/// and therefore its executions are private too.
+fn reader_of_refusal(user: &str, is_stored: &str) -> String {
+    format!("(CASE WHEN {is_stored} AND t.visibility <> 'private' THEN '' ELSE {user}::text END)")
 }
 
 /// Describes for an error message which deployment is the dependent, and in which node.

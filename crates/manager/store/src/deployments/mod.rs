@@ -298,10 +298,11 @@ impl Store {
                 deployment_row: row_id,
                 deployment: target.id(),
                 user: &target.reader().user,
+                is_refusal_stored: false,
                 workflow: None,
                 is_removal: true,
                 with_children: false,
-                requesters: &requesters(&transaction, target).await?,
+                requesters: Some(&requesters(&transaction, target).await?),
                 group: None,
             };
             deletion.reject_if_depended_on(&transaction).await?;
@@ -370,11 +371,13 @@ pub(crate) async fn insert_deployment(transaction: &Transaction<'_>, new: &NewDe
     lock_new_parents(transaction, new.tenant.name(), &labels, &[new.id.to_string()]).await?;
     // The children of a deployment that was deleted by force still name its ID.
     reject_parent_cycle_of_new(transaction, new.tenant.name(), &labels, &new.id).await?;
-    let insert = "INSERT INTO deployments (tenant_name, id, display_name, blueprint_row_id, visibility, created_by,
-            description, inputs, outputs, capabilities, workflows, groups, scaling_groups, labels,
-            runtime_only_evaluation, create_execution_id, resource_tags, has_complete_mask)
-        VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, true)
-        RETURNING row_id";
+    let insert =
+        "WITH created AS (INSERT INTO deployments (tenant_name, id, display_name, blueprint_row_id, visibility,
+                created_by, description, inputs, outputs, capabilities, workflows, groups, scaling_groups, labels,
+                runtime_only_evaluation, create_execution_id, resource_tags, has_complete_mask)
+            VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, true)
+            RETURNING row_id)
+        INSERT INTO complete_masks SELECT row_id FROM created RETURNING deployment_row_id AS row_id";
     let describe_conflict = |error: tokio_postgres::Error| match StoreError::from_write(error) {
         StoreError::Conflict(_) => StoreError::Conflict(format!(
             "deployment with id={} already exists on tenant `{}`",

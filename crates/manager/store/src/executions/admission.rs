@@ -9,10 +9,10 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::connection::Transaction;
-use crate::deployments::dependents::{Dependents, Interruption};
+use crate::deployments::dependents::{Dependents, Interruption, is_provider_being_removed};
 use crate::executions::execution_states::{ENDED, INACTIVE};
 use crate::executions::superseded::{replan_if_superseded, superseded_reason};
-use crate::{NewExecution, StoreError, WritableResource};
+use crate::{Authority, NewExecution, StoreError};
 
 /// An execution that is to begin.
 #[derive(Debug, Clone)]
@@ -55,6 +55,7 @@ struct Obstacles {
     unfinished_scaling: Option<String>,
     /// The ID and the workflow of another execution.
     other_execution: Option<(Uuid, String)>,
+    is_provider_being_removed: bool,
 }
 
 pub(super) async fn admit(transaction: &Transaction<'_>, candidate: &Candidate) -> Result<Verdict, StoreError> {
@@ -102,6 +103,14 @@ fn decide(candidate: &Candidate, obstacles: Obstacles) -> Verdict {
             )),
         };
     }
+    if obstacles.is_provider_being_removed && !candidate.is_forced {
+        return Verdict::Wait {
+            until: "after the uninstall of a deployment whose capabilities this one reads".into(),
+            refusal: StoreError::Conflict(format!(
+                "deployment {deployment} reads capabilities of a deployment that is being uninstalled"
+            )),
+        };
+    }
     match awaited_dependents {
         Some(message) => Verdict::Wait {
             until: "after the executions of the deployments that depend on this one".into(),
@@ -112,12 +121,14 @@ fn decide(candidate: &Candidate, obstacles: Obstacles) -> Verdict {
 }
 
 async fn find_obstacles(transaction: &Transaction<'_>, candidate: &Candidate) -> Result<Obstacles, StoreError> {
+    let is_provider_being_removed = is_provider_being_removed("$1", "$4");
     let sql = format!(
         "SELECT other.id AS other_id, other.workflow_id, interrupted.id AS update_id, interrupted.execution_id,
             (SELECT entity FROM deployment_modifications m, jsonb_object_keys(m.modified_nodes) entity
                 WHERE m.deployment_row_id = $1 AND m.status = 'started'
                     AND NOT EXISTS (SELECT FROM executions e WHERE e.id = m.id AND e.status NOT IN {ENDED})
-                LIMIT 1) AS unfinished_scaling
+                LIMIT 1) AS unfinished_scaling,
+            {is_provider_being_removed} AS is_provider_being_removed
         FROM (SELECT) one
         LEFT JOIN (SELECT id, workflow_id FROM executions WHERE deployment_row_id = $1 AND id <> $2
             AND status NOT IN {ENDED} AND status <> 'scheduled' AND ($3 OR status <> 'queued') LIMIT 1) other ON true
@@ -126,7 +137,15 @@ async fn find_obstacles(transaction: &Transaction<'_>, candidate: &Candidate) ->
             LIMIT 1) interrupted ON true"
     );
     let row = transaction
-        .read_one(&sql, &[&candidate.deployment_row, &candidate.id.0, &candidate.is_new])
+        .read_one(
+            &sql,
+            &[
+                &candidate.deployment_row,
+                &candidate.id.0,
+                &candidate.is_new,
+                &candidate.workflow,
+            ],
+        )
         .await?;
     let other_id: Option<Uuid> = row.get("other_id");
     let update_id: Option<String> = row.get("update_id");
@@ -134,6 +153,7 @@ async fn find_obstacles(transaction: &Transaction<'_>, candidate: &Candidate) ->
         other_execution: other_id.zip(row.get("workflow_id")),
         interrupted_update: update_id.zip(row.get("execution_id")),
         unfinished_scaling: row.get("unfinished_scaling"),
+        is_provider_being_removed: row.get("is_provider_being_removed"),
         ..Obstacles::default()
     };
     if candidate.is_resumed {
@@ -150,13 +170,27 @@ async fn find_obstacles(transaction: &Transaction<'_>, candidate: &Candidate) ->
 /// Returns the execution whose operation has sent a request, followed by those that have requested that execution.
 pub(crate) async fn requesters(
     transaction: &Transaction<'_>,
-    request: &WritableResource<DeploymentId>,
+    request: &dyn Authority,
 ) -> Result<Vec<Uuid>, StoreError> {
     let Some(execution) = request.requesting_execution() else {
         return Ok(Vec::new());
     };
     let sql = "SELECT $1::uuid || (SELECT requesters FROM execution_admissions WHERE execution_id = $1)";
     Ok(transaction.read_one(sql, &[&execution.0]).await?.get(0))
+}
+
+/// Records the execution that resumes another one. A later execution of a parent resumes the child of an earlier one.
+pub(super) async fn replace_requesters(
+    transaction: &Transaction<'_>,
+    id: ExecutionId,
+    request: &dyn Authority,
+) -> Result<(), StoreError> {
+    let requesters = requesters(transaction, request).await?;
+    if !requesters.is_empty() {
+        let sql = "UPDATE execution_admissions SET requesters = $2 WHERE execution_id = $1";
+        transaction.write(sql, &[&id.0, &requesters]).await?;
+    }
+    Ok(())
 }
 
 impl Candidate {
@@ -226,10 +260,11 @@ impl Candidate {
             deployment_row: self.deployment_row,
             deployment: &self.deployment,
             user: &self.user,
+            is_refusal_stored: !self.is_new,
             workflow: Some(&self.workflow),
             is_removal: self.workflow == "uninstall",
             with_children: self.workflow == "uninstall" && self.is_recursive,
-            requesters: &self.requesters,
+            requesters: Some(&self.requesters),
             group: self.group,
         }
     }

@@ -29,7 +29,7 @@ use uuid::Uuid;
 
 use crate::connection::Transaction;
 use crate::deployments::lock_deployment;
-use crate::executions::admission::{Candidate, Verdict, admit};
+use crate::executions::admission::{Candidate, Verdict, admit, replace_requesters};
 use crate::executions::events::insert_events;
 use crate::executions::remote_tasks::IS_UNSETTLED;
 use crate::{Authority, ObjectAuthority, Store, StoreError, WritableResource};
@@ -185,6 +185,7 @@ impl Store {
         if transaction.read_opt(resumable, &[&id.0]).await?.is_none() {
             return Ok(false);
         }
+        replace_requesters(&transaction, id, by).await?;
         let status = admit_resume(&transaction, id).await?;
         // The user has forced the execution past the obstacles of that time, and not past those that have come since.
         let sql = "UPDATE executions SET status = $3, ended_at = NULL, error = NULL, resume = true, token_hash = $2,

@@ -3,6 +3,7 @@
 use conclave_model::Wait;
 use conclave_types::ExecutionId;
 
+use crate::deployments::dependents::{is_provider_being_removed, waits_for_dependents};
 use crate::executions::execution_states::{ENDED, INACTIVE};
 use crate::{Store, StoreError};
 
@@ -14,7 +15,8 @@ impl Store {
     /// execution has ended. `until` is the earliest time at which it can continue.
     pub async fn execution_waits_for(&self, id: ExecutionId) -> Result<Vec<Wait>, StoreError> {
         let client = self.client().await?;
-        let waits_for_dependents = crate::deployments::dependents::waits_for_dependents();
+        let waits_for_dependents = waits_for_dependents();
+        let waits_for_provider = is_provider_being_removed("e.deployment_row_id", "e.workflow_id");
         let sql = format!(
             "WITH e AS (SELECT * FROM executions WHERE id = $1),
             found AS (
@@ -30,6 +32,9 @@ impl Store {
                 UNION ALL
                 SELECT 1, 'the executions of the deployments that depend on this one', NULL, e.created_at, NULL
                 FROM e WHERE status = 'queued' AND {waits_for_dependents}
+                UNION ALL
+                SELECT 1, 'the uninstall of a deployment whose capabilities this one reads', NULL, e.created_at, NULL
+                FROM e WHERE status = 'queued' AND NOT is_forced AND {waits_for_provider}
                 UNION ALL
                 SELECT 2, CASE g.concurrency WHEN 0 THEN 'its group, which is paused'
                     ELSE 'a free slot in its group (concurrency ' || g.concurrency || ')' END, g.id, g.created_at, NULL

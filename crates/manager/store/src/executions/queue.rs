@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use uuid::Uuid;
 
 use crate::connection::Transaction;
-use crate::deployments::dependents::waits_for_dependents;
+use crate::deployments::dependents::{is_provider_being_removed, waits_for_dependents};
 use crate::executions::admission::{Candidate, Verdict, admit};
 use crate::executions::execution_ownership::end_execution;
 use crate::executions::execution_states::INACTIVE;
@@ -23,6 +23,7 @@ const MAX_PROMOTIONS_PER_TENANT: usize = 200;
 /// Those that the admission would tell to wait are skipped, because they may be waiting for one that is behind them.
 static SELECT_STARTABLE: LazyLock<String> = LazyLock::new(|| {
     let waits_for_dependents = waits_for_dependents();
+    let waits_for_provider = is_provider_being_removed("e.deployment_row_id", "e.workflow_id");
     format!(
         "WITH room AS (
         SELECT g.id, g.concurrency - count(a.id) AS places FROM execution_groups g
@@ -39,7 +40,7 @@ static SELECT_STARTABLE: LazyLock<String> = LazyLock::new(|| {
             AND NOT EXISTS (SELECT FROM recovery.held_executions WHERE execution_id = e.id)
             AND (e.is_forced OR NOT EXISTS (SELECT FROM executions a WHERE a.deployment_row_id = e.deployment_row_id
                 AND a.status NOT IN {INACTIVE}))
-            AND NOT {waits_for_dependents}
+            AND NOT {waits_for_dependents} AND (e.is_forced OR NOT {waits_for_provider})
         ORDER BY CASE WHEN e.is_forced THEN e.id::text ELSE e.deployment_row_id::text END,
             coalesce(e.scheduled_for, e.created_at), e.id),
     placed AS (

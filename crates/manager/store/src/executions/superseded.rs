@@ -74,6 +74,12 @@ fn reason_sql() -> String {
             e.id, planned.instance, e.workflow_id)
         FROM executions e, planned WHERE {continues_its_graphs} AND planned.is_unfinished AND NOT EXISTS (
             SELECT FROM node_instances i WHERE i.deployment_row_id = e.deployment_row_id AND i.id = planned.instance)
+        UNION ALL
+        SELECT format('Cannot resume execution %s: the later update %s has added instances that it would not \
+            install. Start install again instead', e.id, u.id)
+        FROM executions e JOIN deployment_updates u USING (deployment_row_id) JOIN executions x ON x.id = u.execution_id
+        WHERE e.id = $1 AND e.workflow_id = 'install' AND u.state = 'successful' AND u.difference -> 'postponed' <> '[]'
+            AND x.ended_at > (SELECT min(at) FROM planned)
         LIMIT 1",
         later_changes_sql()
     )

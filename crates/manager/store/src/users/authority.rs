@@ -18,7 +18,12 @@ mod sealed {
 }
 
 /// A reason why the database may be changed.
-pub trait Authority: sealed::Sealed + Sync {}
+pub trait Authority: sealed::Sealed + Sync {
+    /// Returns the execution whose token has authenticated the request for a resource.
+    fn requesting_execution(&self) -> Option<ExecutionId> {
+        None
+    }
+}
 
 macro_rules! authorities {
     ($($name:ty),*) => {
@@ -38,7 +43,11 @@ authorities!(
     crate::ActivePluginsUpdate
 );
 impl<Id: ObjectId> sealed::Sealed for WritableResource<Id> {}
-impl<Id: ObjectId> Authority for WritableResource<Id> {}
+impl<Id: ObjectId> Authority for WritableResource<Id> {
+    fn requesting_execution(&self) -> Option<ExecutionId> {
+        self.tenant.requesting_execution
+    }
+}
 
 /// The authority for a write that no user requests, such as renewing a lease or expiring old rows. The test
 /// `requests_make_no_write_without_a_proof` lists the few that a request may cause.
@@ -209,10 +218,6 @@ impl<Id: ObjectId> WritableResource<Id> {
         &self.id
     }
 
-    pub(crate) fn requesting_execution(&self) -> Option<ExecutionId> {
-        self.tenant.requesting_execution
-    }
-
     pub(crate) fn key(&self) -> &str {
         &self.key
     }
@@ -264,7 +269,7 @@ impl WritableCluster {
     /// Returns the proof for the account of any user.
     #[must_use]
     pub fn account(&self, user_id: i32) -> WritableAccount {
-        WritableAccount { user_id }
+        WritableAccount::of_id(user_id)
     }
 }
 
@@ -272,13 +277,25 @@ impl WritableCluster {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WritableAccount {
     pub(crate) user_id: i32,
+    /// The user's count of revocations at the authentication, if the user's own credential is the proof.
+    pub(crate) revocations: Option<i32>,
 }
 
 impl WritableAccount {
     /// Returns the proof without checking anything.
     #[must_use]
     pub fn unchecked(user: &UserRow) -> Self {
-        Self { user_id: user.id }
+        Self {
+            user_id: user.id,
+            revocations: Some(user.revocations),
+        }
+    }
+
+    pub(crate) fn of_id(user_id: i32) -> Self {
+        Self {
+            user_id,
+            revocations: None,
+        }
     }
 }
 

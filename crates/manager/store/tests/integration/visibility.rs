@@ -480,19 +480,18 @@ async fn a_parents_workflow_does_not_let_other_users_uninstall_its_child() {
         };
         store.deployment_create(&new).await.unwrap();
     }
-    let start = async |id: &str, workflow: &str, creator: i32| {
-        let new = NewExecution {
-            workflow: workflow.into(),
-            queue: true,
-            token_hash: format!("{id}-{creator}"),
-            ..installation(id, creator)
-        };
-        store.execution_create(&new).await
+    let parent = NewExecution {
+        workflow: "scale".into(),
+        ..installation("parent", anna)
     };
+    store.execution_create(&parent).await.unwrap();
     let admin = 0;
-    start("parent", "scale", anna).await.unwrap();
-    let rejected = start("child", "uninstall", admin).await;
+    let mut uninstall = NewExecution {
+        workflow: "uninstall".into(),
+        ..installation("child", admin)
+    };
+    let rejected = store.execution_create(&uninstall).await;
     assert!(matches!(rejected, Err(StoreError::InUse(_))), "{rejected:?}");
-    start("parent", "scale", admin).await.unwrap();
-    start("child", "uninstall", admin).await.unwrap();
+    uninstall.deployment = proofs::object_for_execution(NORTH, "child".into(), parent.id);
+    store.execution_create(&uninstall).await.unwrap();
 }

@@ -83,12 +83,20 @@ impl Fixture {
     }
 
     async fn connect(&self, consumer: &str) {
+        self.add_dependency(consumer, "sharedresource.database", "dep").await;
+    }
+
+    async fn add_component(&self, parent: &str, child: &str) {
+        self.add_dependency(parent, "component.part", child).await;
+    }
+
+    async fn add_dependency(&self, source: &str, creator: &str, target: &str) {
         let dependency = NewDependency {
-            creator: "sharedresource.database".into(),
-            target: Some("dep".into()),
+            creator: creator.into(),
+            target: Some(target.into()),
             ..NewDependency::default()
         };
-        let (tenant, source) = (proofs::tenant(TENANT), proofs::object(TENANT, consumer));
+        let (tenant, source) = (proofs::tenant(TENANT), proofs::object(TENANT, source));
         self.store
             .dependencies_create(&tenant, Some(&source), &[dependency], DependencyWrite::Add)
             .await
@@ -220,7 +228,7 @@ async fn a_consumers_own_execution_releases_the_deployment_only_for_its_own_requ
     let waiting = fixture.create(queued("dep", "uninstall")).await;
 
     let requested_by = |requester, deployment: &str, workflow| NewExecution {
-        deployment: proofs::object_for_execution(TENANT, deployment, requester),
+        deployment: proofs::object_for_execution(TENANT, deployment.into(), requester),
         ..queued(deployment, workflow)
     };
     let direct = fixture.create(requested_by(heal, "portal", "install")).await;
@@ -307,16 +315,89 @@ async fn a_resume_does_not_keep_the_force_of_its_request() {
 async fn a_parent_may_stop_but_not_uninstall_a_component_that_a_sibling_uses() {
     let fixture = Fixture::new().await;
     fixture.connect("web").await;
-    fixture.read_capability("portal", "web", "create").await;
-    fixture
-        .sql("UPDATE inter_deployment_dependencies SET dependency_creator = 'component.web' WHERE target_id = 'web'")
-        .await;
+    fixture.add_component("portal", "web").await;
     let parent = fixture.create(execution("portal", "stop")).await;
     let request = |workflow| NewExecution {
-        deployment: proofs::object_for_execution(TENANT, "dep", parent),
+        deployment: proofs::object_for_execution(TENANT, "dep".into(), parent),
         ..queued("dep", workflow)
     };
     let refused = fixture.store.execution_create(&request("uninstall")).await;
     assert!(matches!(refused, Err(StoreError::InUse(_))), "{refused:?}");
     assert_eq!(fixture.outcome(fixture.create(request("stop")).await).await, "pending");
+}
+
+#[tokio::test]
+async fn only_its_parents_own_request_uninstalls_a_component() {
+    let fixture = Fixture::new().await;
+    fixture.add_component("portal", "dep").await;
+    let first = fixture.create(execution("portal", "uninstall")).await;
+    let foreign = fixture.store.execution_create(&queued("dep", "uninstall")).await;
+    assert!(matches!(foreign, Err(StoreError::InUse(_))), "{foreign:?}");
+
+    let own = NewExecution {
+        deployment: proofs::object_for_execution(TENANT, "dep".into(), first),
+        ..execution("dep", "uninstall")
+    };
+    let child = fixture.create(own).await;
+    for id in [child, first] {
+        fixture.end(id, "failed").await;
+    }
+    let second = fixture.create(execution("portal", "uninstall")).await;
+    let target = proofs::object_for_execution(TENANT, child, second);
+    fixture
+        .store
+        .execution_resume(&target, child, "h", false)
+        .await
+        .unwrap();
+    assert_eq!(fixture.outcome(child).await, "pending");
+}
+
+#[tokio::test]
+async fn a_provider_waits_for_the_parent_of_a_consumer() {
+    let fixture = Fixture::new().await;
+    fixture.connect("web").await;
+    fixture.add_component("portal", "web").await;
+    let members = vec![queued("dep", "uninstall"), queued("portal", "uninstall")];
+    let (provider, parent) = (members[0].id, members[1].id);
+    fixture.start_group(members).await;
+    assert_eq!(fixture.outcome(parent).await, "pending");
+    assert_eq!(fixture.outcome(provider).await, "queued");
+
+    fixture.sql("DELETE FROM deployments WHERE id = 'web'").await;
+    fixture.end(parent, "terminated").await;
+    assert_eq!(fixture.outcome(provider).await, "pending");
+}
+
+#[tokio::test]
+async fn the_install_of_a_reader_and_the_uninstall_of_its_provider_do_not_overlap() {
+    let fixture = Fixture::new().await;
+    fixture.read_capability("web", "dep", "create").await;
+    let install = fixture.create(execution("web", "install")).await;
+    let refused = fixture.store.execution_create(&execution("dep", "uninstall")).await;
+    assert!(matches!(refused, Err(StoreError::InUse(_))), "{refused:?}");
+    fixture.end(install, "cancelled").await;
+
+    let uninstall = fixture.create(execution("dep", "uninstall")).await;
+    let refused = fixture.store.execution_create(&execution("web", "install")).await;
+    assert!(refused.unwrap_err().to_string().contains("is being uninstalled"));
+    let waiting = fixture.create(queued("web", "install")).await;
+    assert_eq!(fixture.outcome(waiting).await, "queued");
+    assert_eq!(fixture.store.execution_waits_for(waiting).await.unwrap().len(), 1);
+    fixture.end(uninstall, "terminated").await;
+    assert_eq!(fixture.outcome(waiting).await, "pending");
+}
+
+#[tokio::test]
+async fn only_the_response_to_its_owner_names_a_private_consumer() {
+    let fixture = Fixture::new().await;
+    let (waiting, active) = fixture.make_wait(LateStart::Queue, "uninstall").await;
+    fixture.connect("web").await;
+    let hide = "UPDATE deployments SET visibility = 'private' WHERE id = 'web'";
+    fixture.sql(hide).await;
+    fixture.end(active, "terminated").await;
+    let stored = fixture.outcome(waiting).await;
+    assert!(stored.contains("depend on it") && !stored.contains("web"), "{stored}");
+
+    let response = fixture.store.execution_create(&execution("dep", "uninstall")).await;
+    assert!(response.unwrap_err().to_string().contains("`web`"));
 }
