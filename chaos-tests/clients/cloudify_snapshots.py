@@ -175,6 +175,8 @@ for damaged, said in [
     assert said in restore(damaged, 'failed'), said
     assert admin.deployments.get('second') and admin.blueprints.download('bed', path())
 assert 'cfy users set-password' in restore(as_objects())
+assert not admin.users.get('ada').active
+admin.users.activate('ada')
 check()
 refused(401, 'unauthorized_error', Nodes(cluster, username='ada', password='salted').next.deployments.list)
 

@@ -15,8 +15,12 @@ use crate::SnapshotError;
 
 /// Maximum number of a role's holders that the request for a mapping names.
 const MAX_LISTED_HOLDERS: usize = 5;
-const LOCAL_PASSWORD: &str = "Cloudify ignores local passwords while it uses LDAP, but these accounts keep theirs \
-    and reject their LDAP passwords: to convert an account, add it to `ldap_users` in migration.json";
+/// The name of this cluster's first administrator, who takes the place of the account with that name.
+const FIRST_ADMIN: &str = "admin";
+const PASSWORD_DROPPED: &str = "Cloudify ignores local passwords while it uses LDAP, so these accounts lose theirs and \
+    log in through LDAP: to keep a password, add the account to `local_users` in migration.json";
+const STATE_UNKNOWN: &str = "A user is deactivated because the snapshot does not say whether the user was active: run \
+    `cfy users activate`, or list Cloudify's deactivated users as `deactivated_users` in migration.json";
 
 /// The users or the groups, with their roles.
 struct Holders {
@@ -169,7 +173,14 @@ impl Importer {
             }
         }
         let options = &self.source.options;
-        let mut named = options.ldap_users.iter().chain(&options.deactivated_users);
+        if let Some(name) = options.ldap_users.intersection(&options.local_users).next() {
+            return Err(damaged(
+                OPTIONS_FILE,
+                format!("{name:?} is in both ldap_users and local_users"),
+            ));
+        }
+        let deactivated = options.deactivated_users.iter().flatten();
+        let mut named = options.ldap_users.iter().chain(&options.local_users).chain(deactivated);
         if let Some(name) = named.find(|name| !users.names.contains(*name)) {
             return Err(damaged(OPTIONS_FILE, format!("the snapshot has no user {name:?}")));
         }
@@ -178,14 +189,24 @@ impl Importer {
 
     fn convert_login(&mut self, user: &mut ImportedUser, uses_ldap: bool) {
         let subject = format!("user {}", user.username);
-        if self.source.options.deactivated_users.contains(&user.username) {
-            user.active = Some(false);
+        let options = &self.source.options;
+        // Cloudify neither deactivates its first administrator nor verifies that password with LDAP.
+        let is_first_admin = user.is_first_admin || user.username.eq_ignore_ascii_case(FIRST_ADMIN);
+        let is_state_unknown = self.source.format == Format::Json && user.active.is_none() && !is_first_admin;
+        match &options.deactivated_users {
+            Some(names) if names.contains(&user.username) => user.active = Some(false),
+            None if is_state_unknown => {
+                user.active = Some(false);
+                self.report.add_note(STATE_UNKNOWN, subject.clone());
+            }
+            _ => {}
         }
-        if self.source.options.ldap_users.contains(&user.username) {
+        let is_password_ignored = uses_ldap && !is_first_admin && !options.local_users.contains(&user.username);
+        if options.ldap_users.contains(&user.username) {
             user.password_hash = None;
-        }
-        if uses_ldap && user.password_hash.is_some() && !user.is_first_admin {
-            self.report.add_note(LOCAL_PASSWORD, subject.clone());
+        } else if is_password_ignored && user.password_hash.is_some() {
+            user.password_hash = None;
+            self.report.add_note(PASSWORD_DROPPED, subject.clone());
         }
         if uses_ldap && user.password_hash.is_none() && !is_ldap_username(&user.username) {
             let reason = "An account without a password cannot log in through LDAP, because Conclave does not accept \

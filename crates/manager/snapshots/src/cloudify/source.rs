@@ -31,8 +31,8 @@ impl Format {
             Self::Dump => &["A dump lacks the names of roles, and Cloudify's settings, including those for LDAP"],
             Self::Json => &[
                 "The JSON format lacks data that a dump has: prefer `cfy snapshots create --legacy`",
-                "The JSON format does not record which users are deactivated or locked: every user becomes active \
-                 unless `deactivated_users` in migration.json names the user",
+                "The JSON format does not record which users are deactivated or locked: every user except the first \
+                 administrator is deactivated, unless migration.json has `deactivated_users`",
                 "The JSON format lacks the schemas of secrets, so every value becomes a string",
                 "The JSON format lacks the sites of deployments: assign them with `cfy deployments set-site`",
                 "The JSON format lacks the members of user groups that have no tenant",
@@ -49,9 +49,12 @@ impl Format {
 pub(super) struct MigrationOptions {
     /// The role for each of Cloudify's role IDs or names. Null grants nothing.
     pub(super) roles: BTreeMap<String, Option<String>>,
-    /// The accounts that lose their local password and log in through LDAP.
+    /// The accounts that log in through LDAP, even if no user group is mapped to an LDAP group.
     pub(super) ldap_users: BTreeSet<String>,
-    pub(super) deactivated_users: BTreeSet<String>,
+    /// The accounts that keep their local password, although Cloudify uses LDAP.
+    pub(super) local_users: BTreeSet<String>,
+    /// For the JSON format, the list is complete. Without it, no user is known to be active.
+    pub(super) deactivated_users: Option<BTreeSet<String>>,
     /// The paths below `work/plugins` that each `TENANT/DEPLOYMENT` receives.
     pub(super) plugin_files: BTreeMap<String, BTreeSet<String>>,
 }

@@ -144,20 +144,49 @@ fn roles_need_evidence_or_a_mapping() {
 }
 
 #[test]
-fn local_accounts_beside_ldap_are_listed_and_can_be_converted() {
+fn passwords_that_cloudify_ignores_beside_ldap_are_kept_only_on_request() {
+    let logs_in_with_ldap = |snapshot: &Snapshot| {
+        let (_dir, import) = snapshot.resolve().unwrap();
+        let hashes = column(&import, "users", "password_hash");
+        [hashes[0] == "ldap", hashes[1] == "ldap"]
+    };
+    let mut snapshot = Snapshot::dump();
+    assert_eq!(logs_in_with_ldap(&snapshot), [false, false]);
+    snapshot.file("migration.json", json!({"ldap_users": ["ada"]}));
+    assert_eq!(logs_in_with_ldap(&snapshot), [false, true]);
+
     let mut snapshot = Snapshot::dump();
     snapshot.row("groups", json!({"id": 1, "name": "devs", "ldap_dn": "cn=devs"}));
+    assert_eq!(logs_in_with_ldap(&snapshot), [false, true]);
     let (_dir, import) = snapshot.resolve().unwrap();
-    assert_reported(&import.report.notes, "ldap_users", "user ada");
-    snapshot.file("migration.json", json!({"ldap_users": ["eda"]}));
+    assert_reported(&import.report.notes, "local_users", "user ada");
+    snapshot.file("migration.json", json!({"local_users": ["eda"]}));
     snapshot.assert_rejected("no user \"eda\"");
-    snapshot.file(
-        "migration.json",
-        json!({"ldap_users": ["ada"], "deactivated_users": ["ada"]}),
-    );
+    snapshot.file("migration.json", json!({"local_users": ["ada"], "ldap_users": ["ada"]}));
+    snapshot.assert_rejected("in both");
+    snapshot.file("migration.json", json!({"local_users": ["ada"]}));
+    assert_eq!(logs_in_with_ldap(&snapshot), [false, false]);
+}
+
+#[test]
+fn users_are_active_only_if_the_snapshot_or_the_operator_says_so() {
+    // Null is the database's default, which is active.
+    let active = |snapshot: &Snapshot| column(&snapshot.resolve().unwrap().1, "users", "active");
+    let mut snapshot = Snapshot::default();
+    let users = ["admin", "ada", "former"].map(|name| json!({"username": name, "password_hash": "hash"}));
+    snapshot.file("mgmt/00000001.json", json!({"type": "users", "items": users}));
+    assert_eq!(active(&snapshot), json!([null, false, false]));
     let (_dir, import) = snapshot.resolve().unwrap();
-    assert_eq!(column(&import, "users", "password_hash")[1], "ldap");
-    assert_eq!(column(&import, "users", "active"), json!([null, false]));
+    assert_reported(&import.report.notes, "cfy users activate", "user ada");
+    snapshot.file("migration.json", json!({"deactivated_users": ["former"]}));
+    assert_eq!(active(&snapshot), json!([null, null, false]));
+    snapshot.file("migration.json", json!({"deactivated_users": []}));
+    assert_eq!(active(&snapshot), json!([null, null, null]));
+
+    let mut dump = Snapshot::dump();
+    assert_eq!(active(&dump), json!([null, null]));
+    dump.file("migration.json", json!({"deactivated_users": ["ada"]}));
+    assert_eq!(active(&dump), json!([null, false]));
 }
 
 #[test]

@@ -30,6 +30,9 @@ const REVIEWED_CHANGES: &[&str] = &[
     "consensus::FileCopy.lost",
     // Version 0.6 omits the field too, once its own upgrade is finalized.
     "status::UpgradeStatus.notice",
+    // An operator writes this file, and no release stores it. The files for version 0.6 stay valid.
+    "snapshots::MigrationOptions.deactivated_users",
+    "snapshots::MigrationOptions.local_users",
 ];
 
 #[test]
