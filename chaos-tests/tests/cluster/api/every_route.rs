@@ -390,7 +390,7 @@ fn assert_no_marker_on_the_node(test: &TestCluster) {
     }
 }
 
-async fn objects_of_admin(admin: &Api) -> Vec<Value> {
+pub(super) async fn objects_of_admin(admin: &Api) -> Vec<Value> {
     let mut objects = Vec::new();
     for list in LISTS {
         objects.extend(admin.list(list).await);

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::secret_masks::{BLUEPRINT, FILES, python};
 
-const NODE: &str = "
+pub(super) const NODE: &str = "
 node_templates: {node: {type: cloudify.nodes.Root}}
 groups:
   all:

@@ -317,6 +317,7 @@ async fn secrets_tokens_users_and_groups_are_managed() {
 
     browser.log_in(&estate.url("/password"), "carol", "second-one");
     browser.wait_for_text("h1", "Change password");
+    browser.fill("[name=current]", "second-one");
     browser.fill("[name=password]", "third-one");
     browser.fill_and_submit("[name=repeated]", "third-one");
     browser.wait_for_text(".head", "The password was changed");

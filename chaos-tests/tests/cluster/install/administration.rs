@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use conclave_chaos_tests::{TestCluster, wait_for};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -163,12 +163,16 @@ async fn check_password_reset(test: &TestCluster) {
             .unwrap()
             .status
     };
+    let token = test.api(1).send("POST /tokens", json!({})).await;
+    let by_token = test.client(1).with_token(token["value"].as_str().unwrap());
+    assert_eq!(by_token.get("/api/v3.1/sites").await.unwrap().status, 200);
     for _ in 0..4 {
         assert_eq!(status("forgotten").await, 401);
     }
     let reset = test.conclave(1, &["admin", "reset-password"]).unwrap();
     assert_eq!(status(reset["password"].as_str().unwrap()).await, 200);
     assert_eq!(status(test.cluster.admin().password.expose()).await, 401);
+    assert_eq!(by_token.get("/api/v3.1/sites").await.unwrap().status, 401);
     let unknown = test
         .conclave(1, &["admin", "reset-password", "--user", "nobody"])
         .unwrap_err();

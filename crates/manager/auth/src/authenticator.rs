@@ -408,15 +408,15 @@ struct LoginAttempt {
     from: IpAddr,
     /// Whether this user has recent failed logins from this address.
     has_recent_failures: bool,
-    /// The key in the password cache. It includes the stored hash, so a password change invalidates the entry
-    /// immediately.
+    /// The key in the password cache. It includes the stored hash and the count of revocations, so a password change
+    /// or a deactivation invalidates the entry immediately on every node.
     cache_key: String,
 }
 
 impl LoginAttempt {
     fn new(user: Option<&UserRow>, login: &str, username: &str, password: &str, from: IpAddr) -> Self {
         let stored = user.map_or("", |user| &user.password_hash);
-        let id = user.map(|user| user.id);
+        let account = user.map(|user| (user.id, user.revocations));
         Self {
             user: user.map(|user| (user.id, user.password_hash.clone())),
             source: user.map(UserRow::source),
@@ -426,7 +426,7 @@ impl LoginAttempt {
             password: password.into(),
             from,
             has_recent_failures: user.is_some_and(|user| user.failed_login_addresses.contains(&from)),
-            cache_key: secret_hash(&format!("{id:?}\0{stored}\0{password}")),
+            cache_key: secret_hash(&format!("{account:?}\0{stored}\0{password}")),
         }
     }
 

@@ -44,6 +44,21 @@ impl Credentials {
     }
 }
 
+/// Returns whether a request with these headers is authenticated by a password, and not by a token.
+#[must_use]
+pub fn is_password_login(headers: &HeaderMap) -> bool {
+    matches!(Credentials::from_headers(headers), Credentials::Basic { .. })
+}
+
+/// Returns the user name that a request gives together with a password. Nothing has verified it.
+#[must_use]
+pub fn claimed_username(headers: &HeaderMap) -> Option<String> {
+    match Credentials::from_headers(headers) {
+        Credentials::Basic { username, .. } => Some(username),
+        _ => None,
+    }
+}
+
 /// Parses a Basic `Authorization` header. Returns `None` unless the user name starts with a letter, as all user names
 /// do.
 fn parse_basic(header: &str) -> Option<Credentials> {

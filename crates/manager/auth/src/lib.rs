@@ -17,6 +17,7 @@ mod tenant_pool;
 mod token;
 
 pub use authenticator::{Authenticator, LOCKOUT_MINUTES, MAX_FAILED_LOGINS};
+pub use credentials::{claimed_username, is_password_login};
 pub use error::AuthError;
 pub use ldap::{AccountCheck, Ldap, LdapError, LdapSettings, is_ldap_username};
 pub use oidc::{CALLBACK_PATH, Oidc, OidcError, PendingLogin};

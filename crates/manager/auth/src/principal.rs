@@ -63,6 +63,15 @@ impl Principal {
         }
     }
 
+    /// Returns the tenant that an execution or a limited token is confined to.
+    #[must_use]
+    pub fn only_tenant(&self) -> Option<&TenantName> {
+        match &self.execution {
+            Some((_, tenant)) => Some(tenant),
+            None => self.user.owner.as_ref().map(|owner| &owner.tenant),
+        }
+    }
+
     /// Returns the scope that is visible from the tenants in which the caller has `permission`. A system administrator
     /// sees everything.
     #[must_use]
@@ -113,7 +122,7 @@ impl Principal {
             || self
                 .roles(tenant)
                 .iter()
-                .any(|role| self.role_has_permission(role, permission))
+                .any(|role| self.has_permission_as(role, permission))
         {
             return Ok(());
         }
@@ -179,13 +188,14 @@ impl Principal {
     /// `tenant` counts, because some of these permissions belong to tenants' managers.
     ///
     /// # Errors
-    /// Fails if the caller lacks the permission.
+    /// Fails if the caller lacks the permission, or is limited to one tenant.
     pub fn authorize_cluster(
         &self,
         permission: Permission,
         tenant: Option<&TenantName>,
     ) -> Result<WritableCluster, AuthError> {
         self.authorize(permission, tenant)?;
+        self.reject_limited_account()?;
         #[expect(clippy::disallowed_methods, reason = "the permission has just been checked")]
         Ok(WritableCluster::unchecked(self.user.username.clone(), self.user.id))
     }
@@ -193,15 +203,26 @@ impl Principal {
     /// Returns the proof for the caller's own password and tokens.
     ///
     /// # Errors
-    /// Fails for an execution, because what it would create outlives it.
+    /// Fails for an execution and a limited token, because they could create a credential with more rights.
     pub fn own_account(&self) -> Result<WritableAccount, AuthError> {
         if let Some((id, _)) = &self.execution {
             return Err(AuthError::Forbidden(format!(
                 "execution `{id}` is not permitted to do this: it requires the user's password or API token"
             )));
         }
+        self.reject_limited_account()?;
         #[expect(clippy::disallowed_methods, reason = "the caller has authenticated as this user")]
         Ok(WritableAccount::unchecked(&self.user))
+    }
+
+    fn reject_limited_account(&self) -> Result<(), AuthError> {
+        match &self.user.owner {
+            Some(owner) => Err(AuthError::Forbidden(format!(
+                "a token that is limited to the tenant {} is not permitted to change anything outside it",
+                owner.tenant
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Returns a user on whose behalf a manager starts work.
@@ -214,7 +235,25 @@ impl Principal {
         Ok(Self { user, execution: None })
     }
 
-    /// Returns whether the caller may read and change a secret that is hidden or private.
+    /// Returns whether the caller can bring code into a tenant. An execution is such code, for as long as its user may
+    /// start executions.
+    #[must_use]
+    pub fn can_upload_code(&self, tenant: &TenantName) -> bool {
+        if self.execution.is_some() {
+            return self.sees_all_secrets(tenant);
+        }
+        let is_granted = |permission: &Permission| self.authorize(*permission, Some(tenant)).is_ok();
+        Permission::UPLOADS_CODE.iter().any(is_granted)
+    }
+
+    /// Returns whether the caller can bring code to a secret. No other caller sees its value, not even its owner.
+    #[must_use]
+    pub fn can_reach_with_code(&self, secret: &SecretRow) -> bool {
+        let is_uploader = || self.tenants().iter().any(|tenant| self.can_upload_code(tenant));
+        self.can_upload_code(&secret.tenant) || secret.visibility.is_global() && is_uploader()
+    }
+
+    /// Returns whether the caller is exempt from the restrictions of a secret that is hidden or private.
     #[must_use]
     pub fn can_access_protected(&self, secret: &SecretRow) -> bool {
         let is_confined_elsewhere = self.execution.is_some() && !self.is_execution_in(&secret.tenant);
@@ -233,7 +272,7 @@ impl Principal {
     #[must_use]
     pub fn can_start_executions(&self, tenant: &TenantName) -> bool {
         let in_tenant = self.user.tenants.get(tenant).into_iter().flatten();
-        let can_start = |role: &String| STARTS_EXECUTIONS.iter().any(|to| self.role_has_permission(role, *to));
+        let can_start = |role: &String| STARTS_EXECUTIONS.iter().any(|to| self.has_permission_as(role, *to));
         self.user_is_sys_admin() || in_tenant.chain(&self.user.roles).any(can_start)
     }
 
@@ -256,6 +295,14 @@ impl Principal {
     pub fn role_has_permission(&self, role: &str, permission: Permission) -> bool {
         let overridden = self.user.permission_changes[permission.name()][role].as_bool();
         overridden.unwrap_or_else(|| permission.default_roles().contains(&role))
+    }
+
+    /// Returns whether `role` gives the caller `permission`. Administrators can give a lower role a permission that a
+    /// higher one lacks, so a limited account also needs its owner to have it.
+    fn has_permission_as(&self, role: &str, permission: Permission) -> bool {
+        let is_granted = |role: &str| self.role_has_permission(role, permission);
+        let owner = self.user.owner.as_ref();
+        is_granted(role) && owner.is_none_or(|owner| owner.roles.iter().any(|role| is_granted(role)))
     }
 
     /// Returns the caller's effective roles in a tenant, or system-wide if there is no tenant.
@@ -299,6 +346,8 @@ mod tests {
             active: true,
             failed_login_addresses: Vec::new(),
             permission_changes: Default::default(),
+            revocations: 0,
+            owner: None,
             tenants: tenants.collect(),
         };
         Principal { user, execution: None }
@@ -317,6 +366,18 @@ mod tests {
             let may = |permission| execution.authorize(permission, Some(&tenant)).is_ok();
             assert_eq!(may(Permission::SecretGet), may_read, "{roles:?}");
             assert_eq!(may(Permission::DeploymentDelete), may_write, "{roles:?}");
+        }
+    }
+
+    #[test]
+    fn each_permission_that_uploads_code_counts_for_any_role_in_its_tenant_only() {
+        let (own, other) = (TenantName::from("a"), TenantName::from("b"));
+        for permission in Permission::UPLOADS_CODE {
+            let mut viewer = principal(5, "default", &[("a", &["viewer"])]);
+            assert!(!viewer.can_upload_code(&own));
+            viewer.user.permission_changes = serde_json::json!({permission.name(): {"viewer": true}});
+            assert!(viewer.can_upload_code(&own), "{permission}");
+            assert!(!viewer.can_upload_code(&other), "{permission}");
         }
     }
 

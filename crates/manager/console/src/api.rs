@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use axum::Router;
 use axum::body::Body;
+use base64::Engine;
 use conclave_model::{ErrorBody, List};
 use conclave_store::{StoreError, Transient, request_transaction};
 use http::{Method, Request, StatusCode, header};
@@ -79,6 +80,17 @@ pub(crate) struct Api {
 
 pub(crate) fn forwarded_for(headers: &http::HeaderMap) -> Vec<http::HeaderValue> {
     headers.get_all(FORWARDED_FOR).iter().cloned().collect()
+}
+
+/// Returns the header that authenticates a request with a password.
+pub(crate) fn password_credentials(
+    username: &str,
+    password: &str,
+) -> Result<(http::HeaderName, http::HeaderValue), ApiError> {
+    let encoded = base64::engine::general_purpose::STANDARD.encode(format!("{username}:{password}"));
+    let value = http::HeaderValue::try_from(format!("Basic {encoded}"));
+    let value = value.map_err(|_| ApiError::new(StatusCode::BAD_REQUEST, "Invalid username or password."))?;
+    Ok((header::AUTHORIZATION, value))
 }
 
 /// Percent-encodes a path segment or query value.

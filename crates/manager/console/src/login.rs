@@ -7,13 +7,12 @@ use axum::Router;
 use axum::extract::{DefaultBodyLimit, Extension, RawQuery, State};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
-use base64::Engine;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use maud::{Markup, html};
 use serde_json::json;
 
 use crate::Console;
-use crate::api::{Api, encode, forwarded_for};
+use crate::api::{Api, encode, forwarded_for, password_credentials};
 use crate::form_data::FormData;
 use crate::layout::RenderedPage;
 use crate::live::document_response;
@@ -119,8 +118,6 @@ async fn log_in(
     fields: FormData,
 ) -> Response {
     let username = fields.get("username");
-    let login = format!("{username}:{}", fields.get("password"));
-    let login = format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(login));
     let reject = async |status, reason: &str| {
         let has_single_sign_on = has_single_sign_on(&console).await;
         let form = render_login_form(username, redirect_target(&fields), Some(reason), has_single_sign_on);
@@ -129,13 +126,14 @@ async fn log_in(
     if !is_same_origin(&headers) {
         return reject(StatusCode::FORBIDDEN, "Cross-site login rejected. Log in on this page.").await;
     }
-    let Ok(credentials) = HeaderValue::try_from(login) else {
-        return reject(StatusCode::BAD_REQUEST, "Invalid username or password.").await;
+    let credentials = match password_credentials(username, fields.get("password")) {
+        Ok(credentials) => credentials,
+        Err(error) => return reject(error.status, &error.message).await,
     };
     let api = Api {
         rest: console.rest.clone(),
         client_addr,
-        credentials: (header::AUTHORIZATION, credentials),
+        credentials,
         tenant: None,
         forwarded_for: forwarded_for(&headers),
     };

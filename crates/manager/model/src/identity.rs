@@ -33,6 +33,19 @@ pub struct TenantRoles {
     pub roles: Vec<String>,
 }
 
+string_enum! {
+    /// A role in a tenant. The values are in ascending order of their rights.
+    TenantRole { Viewer = "viewer", Operations = "operations", User = "user", Manager = "manager", }
+}
+
+impl TenantRole {
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        let all = [Self::Viewer, Self::Operations, Self::User, Self::Manager];
+        all.into_iter().find(|role| role.as_str() == name)
+    }
+}
+
 /// The roles that were assigned directly, and those that come from groups.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RoleSources {
@@ -152,7 +165,10 @@ pub struct Token {
     pub username: Username,
     /// Complete only in the response that creates the token.
     pub value: String,
+    /// The role that the token is limited to, or else its user's system role.
     pub role: String,
+    /// The tenant that the token is limited to.
+    pub tenant_name: Option<TenantName>,
     pub description: Option<String>,
     pub expiration_date: Option<Time>,
     pub last_used: Option<Time>,
@@ -164,6 +180,10 @@ pub struct CreateToken {
     pub description: Option<String>,
     /// `YYYY-MM-DD HH:MM` in UTC, or a relative time such as `+10h`.
     pub expiration_date: Option<String>,
+    /// Limits the token to this tenant.
+    pub tenant_name: Option<TenantName>,
+    /// Limits the token to this role in `tenant_name`. The default is the user's highest role there.
+    pub role: Option<TenantRole>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

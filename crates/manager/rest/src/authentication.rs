@@ -35,7 +35,7 @@ async fn create_session(parts: &Parts, state: &RestState, access: Access) -> Res
         .authenticator
         .authenticate_in(tenant.as_ref(), &parts.headers, client.ip());
     let (principal, preconditions) = authenticated.await?;
-    let tenant = tenant.or_else(|| principal.execution.as_ref().map(|(_, tenant)| tenant.clone()));
+    let tenant = tenant.or_else(|| principal.only_tenant().cloned());
     let span = tracing::Span::current();
     span.record("user", principal.user.username.as_str())
         .record("tenant", tenant.as_ref().map(TenantName::as_str));
@@ -74,12 +74,14 @@ async fn create_session(parts: &Parts, state: &RestState, access: Access) -> Res
         services: Arc::clone(&state.services),
         principal,
         tenant,
+        is_password_login: conclave_auth::is_password_login(&parts.headers),
         all_tenants: query.any(|pair| pair.eq_ignore_ascii_case("_all_tenants=true")),
         permission: match access {
             Access::Permission(permission) => Some(permission),
             Access::Open | Access::Login | Access::Handler(..) => None,
         },
         affected: AffectedObjects::default(),
+        revealed: Default::default(),
         revision: preconditions.revision,
         page_size: preconditions.page_size.unwrap_or(List::<()>::DEFAULT_SIZE),
     };

@@ -82,6 +82,8 @@ pub trait ClusterView: Send + Sync {
     fn ca_certificate(&self) -> String;
     /// Returns the URL of this node's REST API and console, without a path.
     fn rest_url(&self) -> String;
+    /// Returns whether the upgrade that a feature waits for is finalized.
+    fn supports(&self, feature: conclave_types::Feature) -> bool;
     /// Returns whether this node is the leader.
     fn is_leader(&self) -> bool;
     /// Returns the leader's Raft address as `host:port`, if a leader is known.

@@ -128,6 +128,10 @@ impl Session {
 
     pub(crate) async fn control_one(&self, id: ExecutionId, action: &ExecutionAction) -> Result<()> {
         let target = self.modifiable(&id).await?;
+        if matches!(action, ExecutionAction::Resume | ExecutionAction::ForceResume) {
+            let execution: Execution = self.get(id).await?;
+            self.authorize_work_as(&execution.owner, "resume an execution")?;
+        }
         match action {
             ExecutionAction::Resume => self.executor.resume(&target, id, false).await?,
             ExecutionAction::ForceResume => self.executor.resume(&target, id, true).await?,
@@ -219,6 +223,10 @@ impl Session {
         ControlExecution { action }: ControlExecution,
     ) -> Result<ExecutionGroup> {
         let target = self.modifiable_group(id).await?;
+        if matches!(action, ExecutionAction::Resume | ExecutionAction::ForceResume) {
+            let group: ExecutionGroup = self.get(id).await?;
+            self.authorize_work_as(&group.owner, "resume an execution group")?;
+        }
         match action {
             ExecutionAction::Resume => self.executor.group_resume(&target, id, false).await?,
             ExecutionAction::ForceResume => self.executor.group_resume(&target, id, true).await?,

@@ -1,8 +1,9 @@
 //! Keeps an execution from leaving schedules and policies behind, which would start workflows as its user
-//! (docs/security/permissions.md#execution-tokens).
+//! (docs/security/permissions.md#execution-tokens), and a limited token from starting work as another user.
 
+use conclave_auth::Permission;
 use conclave_model::stored::{self, Entries, NodeGroup};
-use conclave_model::{Deployment, DeploymentId, Execution, Label, PolicyAction};
+use conclave_model::{Deployment, DeploymentId, Execution, Label, Ownership, PolicyAction};
 use conclave_store::{COMPONENT_LABEL, NewDeployment};
 use serde_json::Value;
 
@@ -54,7 +55,22 @@ impl Session {
         if plan["groups"] == current.groups || !has_policies(&plan["groups"]) {
             return Ok(());
         }
+        self.authorize_work_as(&current.owner, "change the policies of a deployment")?;
         self.authorize_later_workflows(&current.id, "change policies").await
+    }
+
+    /// Rejects an `action` of a limited token that would make work run as another owner, who may have more rights. No
+    /// execution has more rights than a tenant's manager.
+    pub(crate) fn authorize_work_as(&self, owner: &Ownership, action: &str) -> Result<()> {
+        let is_limited = self.principal.user.owner.is_some();
+        let is_own = owner.created_by.as_ref() == Some(self.username());
+        if !is_limited || is_own || self.authorize(Permission::Administrators).is_ok() {
+            return Ok(());
+        }
+        Err(Error::forbidden(format!(
+            "a limited token is not permitted to {action} that it has not created, because the workflows would run \
+             with the rights of the creator"
+        )))
     }
 
     /// Completes a deployment that an execution has just stored in this transaction. The deployment inherits the

@@ -2,9 +2,10 @@
 
 use conclave_auth::Permission;
 use conclave_auth::{ApiToken, LdapError, LdapSettings};
-use conclave_model::{CreateToken, Ldap, LdapLink, Token, TokenId, Username, non_empty};
+use conclave_model::{CreateToken, Ldap, LdapLink, TenantName, TenantRole, Token, TokenId, Username, non_empty};
 use conclave_runtime::clock;
-use conclave_store::{AccountSource, NewToken, StoreError};
+use conclave_store::{AccountSource, NewToken, StoreError, TokenLimit};
+use conclave_types::Feature;
 
 use crate::expiry::parse_expiry;
 use crate::{Error, Result, Session};
@@ -26,6 +27,11 @@ impl Session {
     /// Creates a token. Only this response contains its full value, because only a hash of the secret is stored.
     pub async fn token_create(&self, request: CreateToken) -> Result<Token> {
         let account = self.principal.own_account()?;
+        let limit = match (request.tenant_name, request.role) {
+            (Some(tenant), role) => Some(self.token_limit(tenant, role).await?),
+            (None, Some(_)) => return Err(Error::bad_request("role: a token with a role also needs tenant_name")),
+            (None, None) => None,
+        };
         let expires_at = request
             .expiration_date
             .map(|text| parse_expiry(&text, clock::now()))
@@ -37,10 +43,40 @@ impl Session {
             description: request.description,
             expires_at: expires_at.map_err(|reason| Error::bad_request(format!("expiration_date: {reason}")))?,
         };
+        let stored = match &limit {
+            Some(limit) => self.store.limited_token_create(&account, limit, &new).await?,
+            None => self.store.token_create(&account, &new).await?,
+        };
         Ok(Token {
             value: token.value(),
-            ..self.store.token_create(&account, &new).await?
+            ..stored
         })
+    }
+
+    /// Returns the limit of a new token, if the caller has at least this role in the tenant.
+    async fn token_limit(&self, tenant: TenantName, role: Option<TenantRole>) -> Result<TokenLimit> {
+        if !self.cluster.supports(Feature::LimitedTokens) {
+            return Err(Error::illegal_action(
+                "a token cannot be limited until the upgrade is finalized; see `conclave status`",
+            ));
+        }
+        let username = self.username();
+        let Some(highest) = self.principal.user.highest_role(&tenant) else {
+            return Err(Error::forbidden(format!(
+                "user `{username}` has no role in the tenant {tenant}"
+            )));
+        };
+        let role = role.unwrap_or_else(|| highest.clone());
+        if role > highest {
+            return Err(Error::forbidden(format!(
+                "a token cannot have the role {role}, because user `{username}` has only the role {highest} in the \
+                 tenant {tenant}"
+            )));
+        }
+        if !self.store.tenant_exists(&tenant).await? {
+            return Err(StoreError::not_found("Tenant", &tenant).into());
+        }
+        Ok(TokenLimit { tenant, role })
     }
 
     pub async fn token_delete(&self, id: TokenId) -> Result<()> {

@@ -18,6 +18,8 @@ impl Session {
     ) -> Result<List<DeploymentPolicy>> {
         let target = self.modifiable(&id).await?;
         if request.action != PolicyAction::Pause {
+            let deployment: Deployment = self.read(&id).await?;
+            self.authorize_work_as(&deployment.owner, "resume or release the policies of a deployment")?;
             self.authorize_later_workflows(&id, "resume or release policies")
                 .await?;
         }

@@ -33,11 +33,14 @@ pub struct Session {
     pub principal: Principal,
     /// The request's tenant.
     pub tenant: Option<TenantName>,
+    /// Whether the caller has sent the password with this request.
+    pub is_password_login: bool,
     /// Whether lists span all tenants in which the caller has `permission`.
     pub all_tenants: bool,
     /// The permission that the route requires.
     pub permission: Option<Permission>,
     pub affected: AffectedObjects,
+    pub revealed: crate::RevealedSecrets,
     /// The database revision at the time the request was authenticated.
     pub revision: i64,
     /// The size of a page if the request specifies none.
@@ -72,7 +75,7 @@ impl Session {
         if values.any(|value| !value.is_null() && *value != json!({})) {
             self.authorize(Permission::ExecutionOperationInputs)?;
         }
-        Ok(())
+        self.authorize_string_functions("parameters", parameters)
     }
 
     /// Returns whether the caller may read and change a hidden secret.
@@ -82,7 +85,7 @@ impl Session {
 
     /// Returns the caller as the recipient of evaluated functions.
     pub(crate) fn audience(&self) -> Audience {
-        Audience::Caller(Arc::new(self.principal.clone()))
+        Audience::Caller(Arc::new(self.clone()))
     }
 
     /// Returns the request's tenant, or a 403 error if there is none.

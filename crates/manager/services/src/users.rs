@@ -1,10 +1,12 @@
 //! Users and groups of users.
 
+use std::collections::BTreeMap;
+
 use conclave_auth::Permission;
 use conclave_auth::hash_password;
 use conclave_model::{
-    ActivateUser, Activation, CreateUser, CreateUserGroup, GetData, GroupMembership, GroupName, UpdateUser,
-    UpdateUserGroup, User, UserGroup, Username, non_empty,
+    ActivateUser, Activation, CountOr, CreateUser, CreateUserGroup, GetData, GroupMembership, GroupName, TenantRoles,
+    UpdateUser, UpdateUserGroup, User, UserGroup, Username, non_empty,
 };
 use conclave_store::{AccountSource, Resource, StoreError, TenantScope, UserChange, UserRow};
 
@@ -12,12 +14,10 @@ use crate::permissions::check_role;
 use crate::{Error, Result, Session};
 
 impl Session {
+    /// Returns a user that can be administered, which a limited account cannot.
     pub(crate) async fn user_row(&self, name: &Username) -> Result<UserRow> {
-        Ok(self
-            .store
-            .user_find(name)
-            .await?
-            .ok_or_else(|| StoreError::not_found("User", name))?)
+        let user = self.store.user_find(name).await?.filter(|user| user.owner.is_none());
+        Ok(user.ok_or_else(|| StoreError::not_found("User", name))?)
     }
 
     fn is_caller(&self, name: &str) -> bool {
@@ -27,10 +27,36 @@ impl Session {
     pub async fn user_get(&self, name: Username, options: GetData) -> Result<User> {
         if !self.is_caller(&name) {
             self.authorize(Permission::UserGet)?;
+        } else if let Some(owner) = &self.principal.user.owner {
+            return self.limited_account_get(&owner.username, options).await;
         }
         let resource = Resource::USERS.with_data(options._get_data);
         let name = self.user_row(&name).await?.username;
         Ok(self.store.resource_get(resource, &TenantScope::All, &name).await?)
+    }
+
+    /// Describes the caller's limited account: its owner, with the account's name and roles.
+    async fn limited_account_get(&self, owner: &Username, options: GetData) -> Result<User> {
+        let mut tenants = BTreeMap::new();
+        for (tenant, roles) in &self.principal.user.tenants {
+            let roles = TenantRoles {
+                direct: roles.first().cloned(),
+                roles: roles.clone(),
+            };
+            tenants.insert(tenant.to_string(), roles);
+        }
+        let (tenants, groups) = match options._get_data {
+            true => (CountOr::Data(tenants), CountOr::Data(Vec::new())),
+            false => (CountOr::Count(i64::from(!tenants.is_empty())), CountOr::Count(0)),
+        };
+        Ok(User {
+            username: self.username().clone(),
+            role: "default".to_owned(),
+            tenants,
+            groups,
+            group_system_roles: BTreeMap::new(),
+            ..self.read(owner).await?
+        })
     }
 
     pub async fn user_get_self(&self, options: GetData) -> Result<User> {
@@ -69,6 +95,13 @@ impl Session {
                     "the password of `{name}` is managed by the LDAP server: change it there"
                 )));
             }
+            // A console session is a token too, so this check is not left to the console.
+            (Some(_), ..) if user.id == self.user_id() && !self.is_password_login => {
+                return Err(Error::forbidden(
+                    "changing your own password requires the current one: authenticate with it instead of a token, or \
+                     choose \"Change password\" in the console's user menu",
+                ));
+            }
             (Some(password), None, None) => {
                 let change = UserChange::Password(validate_and_hash(password.expose()).await?);
                 self.store.user_update(&account, &change).await?;
@@ -97,6 +130,11 @@ impl Session {
         let user = self.user_row(&name).await?;
         let is_active = request.action == Activation::Activate;
         reject_bootstrap_admin(&user, "be deactivated")?;
+        if !is_active && user.id == self.user_id() {
+            return Err(Error::bad_request(
+                "you can't deactivate yourself: ask another administrator",
+            ));
+        }
         if !self
             .store
             .user_activate(&self.writable_cluster()?, user.id, is_active)

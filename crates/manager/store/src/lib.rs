@@ -33,6 +33,7 @@ pub use agents::agent_sessions::{AgentEndpoints, AgentHeartbeat};
 pub use agents::heal_facts::{InstanceFacts, StoredHealRecord};
 pub use agents::heal_rounds::{HealCheck, HealKey, HealRecordChange, HealRound};
 pub use agents::host_changes::{HostCache, HostChanges};
+pub use agents::metric_visibility::SeriesOwner;
 pub use agents::policies::{MetricSource, PolicyConditions, PolicyDeployment};
 pub use agents::{AgentChange, AgentRow};
 pub use catalog::blueprints::{BlueprintChange, NewBlueprint, PlanRead, StoredBlueprint};
@@ -110,7 +111,7 @@ pub use snapshots::dump::{DumpReader, FileOwner, TableSchema};
 pub use snapshots::restore::TableRows;
 pub use snapshots::{NewSnapshot, NewSnapshotJob, SnapshotJob, SnapshotTask};
 pub use users::access::{TenantScope, Visibility};
-pub use users::audit::{AuditCursor, AuditRecord};
+pub use users::audit::{AuditCursor, AuditRecord, KeyedAuditRecord};
 pub use users::authority::{
     Authority, FilterKey, ObjectAuthority, ObjectId, WritableAccount, WritableCluster, WritableResource, WritableScope,
     WritableTenant,
@@ -118,6 +119,7 @@ pub use users::authority::{
 pub use users::external_identities::{ExternalIdentity, ExternalLogin, LoginRefusal};
 pub use users::identity_providers::StoredLdapSettings;
 pub use users::ldap_accounts::{LdapAccount, LdapPerson};
+pub use users::limited_accounts::{AccountOwner, TokenLimit};
 pub use users::tenants::Member;
 pub use users::tokens::{CONSOLE_SESSION, ExecutionTokenRow, NewToken, TokenRow};
 pub use users::{AccountSource, UserChange, UserRow};

@@ -12,7 +12,7 @@ pub(crate) const PASSWORD_LENGTH: usize = 20;
 pub(crate) enum AdminCommand {
     /// Give a user a new password, and print it once.
     ///
-    /// The command also unlocks and activates the user, and ends the user's console sessions. API tokens stay valid.
+    /// The command also unlocks and activates the user, and revokes the user's console sessions and API tokens.
     #[command(after_help = "Example:\n  conclave admin reset-password")]
     ResetPassword {
         #[command(flatten)]

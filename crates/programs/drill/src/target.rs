@@ -283,7 +283,7 @@ async fn create_token(State(target): State<Arc<DrillTarget>>) -> Result<Json<Dri
     };
     target
         .store
-        .token_create(&operator().account(INITIAL_ADMIN_ID), &new)
+        .operator_token_create(&operator(), &new)
         .await
         .map_err(unavailable)?;
     Ok(Json(DrillToken {

@@ -9,7 +9,7 @@ use conclave_store::UserChange;
 
 use crate::open_store;
 
-/// Sets the password of a local user, ends the user's console sessions, and unlocks and activates the user.
+/// Sets the password of a local user, revokes the user's sessions and tokens, and unlocks and activates the user.
 ///
 /// # Errors
 /// Fails if the user does not exist or logs in through LDAP or single sign-on, or if this node cannot write to the
@@ -31,6 +31,7 @@ pub async fn reset_password(
             "the database belongs to another cluster"
         );
     }
+    let user = user.filter(|user| user.owner.is_none());
     let user = user.with_context(|| format!("there is no user {username}"))?;
     ensure!(
         user.source() != AccountSource::Ldap,

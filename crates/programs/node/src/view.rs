@@ -114,6 +114,10 @@ fn restart_view(restart: rolling_restart::RollingRestart) -> RollingRestart {
 
 #[async_trait::async_trait]
 impl ClusterView for RaftView {
+    fn supports(&self, feature: conclave_types::Feature) -> bool {
+        self.consensus.state().borrow().supports(feature)
+    }
+
     fn external_database_host(&self) -> Option<String> {
         self.external_database_host.clone()
     }

@@ -158,6 +158,7 @@ async fn an_account_of_release_4_is_linked_and_then_follows_its_entry() {
     admin
         .send("POST /users/active/ada", json!({"action": "activate"}))
         .await;
+    assert_eq!(status(&old_token).await, 401);
 
     // The entry is renamed, and another one takes its name. Its correct passwords cause no lockout.
     directory.person("king", 1, "");
@@ -167,7 +168,9 @@ async fn an_account_of_release_4_is_linked_and_then_follows_its_entry() {
         assert_eq!(status(&login(test, "ada", 2)).await, 401);
     }
     assert_eq!(login(test, "king", 1).get("/user").await["username"], "ada");
+    let former_entrys_token = create_token(test, &login(test, "king", 1)).await;
     admin.send("DELETE /ldap/links/ada", Value::Null).await;
+    assert_eq!(status(&former_entrys_token).await, 401);
     assert_eq!(login(test, "ada", 2).get("/user").await["username"], "ada");
 }
 

@@ -124,6 +124,8 @@ async fn a_held_upgrade_is_rolled_back_and_repeated_under_running_work() {
     run(&test, &["cluster", "upgrade", "hold"]);
 
     Release::Current.install(dir);
+    // The manual has this step before the restart, so the previous release must accept the unknown key.
+    run(&test, &["cluster", "settings", "set", "insecure_hosts=192.0.2.40"]);
     restart_under_work(&test, "upgrade").await;
     let upgrade = wait_for_upgrade(&test, "upgraded_nodes", all_nodes.clone()).await;
     assert_eq!(upgrade["cluster_version"], PREVIOUS_VERSION);
@@ -132,6 +134,10 @@ async fn a_held_upgrade_is_rolled_back_and_repeated_under_running_work() {
     before.continue_work(&test, &receiver).await;
     let held = Workload::create(&test, "held", &receiver).await;
     administer(&test).await;
+    let limited_token = json!({"tenant_name": "default_tenant", "role": "viewer"});
+    test.api(1)
+        .assert_rejected("POST /tokens", limited_token.clone(), &["finalized"])
+        .await;
 
     Release::Previous.install(dir);
     restart_under_work(&test, "rollback").await;
@@ -141,6 +147,8 @@ async fn a_held_upgrade_is_rolled_back_and_repeated_under_running_work() {
     before.delete_deployments(&test).await;
     assert_eq!(run(&test, &["backup", "verify"])["keys_verified"], true);
     let api = test.api(1);
+    api.assert_rejected("POST /tokens", limited_token.clone(), &["400"])
+        .await;
     let restore = api.send("POST /snapshots/held/restore", json!({"force": true})).await;
     api.succeed(&restore["id"]).await;
     held.assert_unchanged(&test, Release::Previous).await;
@@ -151,6 +159,7 @@ async fn a_held_upgrade_is_rolled_back_and_repeated_under_running_work() {
     wait_for_upgrade(&test, "upgraded_nodes", all_nodes).await;
     let finalized = run(&test, &["cluster", "upgrade", "finalize"]);
     assert_eq!(finalized["cluster_version"], CLUSTER_VERSION);
+    api.send("POST /tokens", limited_token).await;
     after.assert_unchanged(&test, Release::Current).await;
     after.continue_work(&test, &receiver).await;
     after.delete_deployments(&test).await;

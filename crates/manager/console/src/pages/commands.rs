@@ -22,7 +22,6 @@ const CFY_COMMANDS: &[(&str, &str)] = &[
     ),
     ("PATCH /secrets/*", "secrets update * -s $value"),
     ("POST /users/*", "users set-password * -p $password"),
-    ("POST /tokens", "tokens create"),
     ("POST /maintenance/*", "maintenance-mode *"),
     (
         "PUT /tenants/user-groups",

@@ -4,7 +4,8 @@ use conclave_model::Username;
 
 use crate::connection::Transaction;
 use crate::users::authority::Bookkeeping;
-use crate::{AccountSource, AuditRecord, NewToken, Store, StoreError, WritableCluster};
+use crate::users::tokens::{self, TokenKind};
+use crate::{AccountSource, AuditRecord, NewToken, Store, StoreError, WritableAccount, WritableCluster};
 
 /// The issuer of all LDAP identities. That of an OpenID Connect provider is a URL.
 pub(crate) const LDAP_ISSUER: &str = AccountSource::Ldap.name();
@@ -87,12 +88,12 @@ impl Store {
         }
         // An empty hash matches no password.
         let password_hash = identity.map_or("", |_| AccountSource::Oidc.name());
-        let reset = "WITH revoked AS (DELETE FROM tokens WHERE user_id = $1 AND execution_id IS NULL),
-                ended AS (DELETE FROM user_group_members m USING user_groups g
+        let reset = "WITH ended AS (DELETE FROM user_group_members m USING user_groups g
                     WHERE m.user_id = $1 AND g.id = m.group_id
                     AND (g.ldap_dn <> '' OR g.oidc_group IS NOT NULL))
             UPDATE users SET password_hash = $2 WHERE id = $1";
         transaction.write(reset, &[&user, &password_hash]).await?;
+        tokens::revoke_all(&transaction, user).await?;
         transaction.commit().await
     }
 
@@ -176,7 +177,8 @@ async fn log_in(transaction: &Transaction<'_>, login: &ExternalLogin) -> Result<
         .read_opt("SELECT FROM tokens WHERE id = $1", &[&login.session.id])
         .await?;
     if stored.is_none() {
-        crate::users::tokens::insert_token(transaction, user, None, &login.session).await?;
+        let account = WritableAccount::of_id(user);
+        tokens::insert_token(transaction, &account, TokenKind::Full, &login.session).await?;
         let record = AuditRecord {
             creator: username.to_string(),
             ..login.audit.clone()
@@ -249,9 +251,9 @@ pub(crate) async fn extend_token_limit(transaction: &Transaction<'_>, user: i32,
 
 /// Deletes a user's tokens and sessions. No new one is valid until the next login.
 pub(crate) async fn revoke_tokens(transaction: &Transaction<'_>, user: i32) -> Result<(), StoreError> {
-    let sql = "WITH revoked AS (DELETE FROM tokens WHERE user_id = $1 AND execution_id IS NULL)
-        UPDATE external_identities SET valid_until = least(valid_until, now()) WHERE user_id = $1";
-    transaction.write(sql, &[&user]).await.map(drop)
+    let sql = "UPDATE external_identities SET valid_until = least(valid_until, now()) WHERE user_id = $1";
+    transaction.write(sql, &[&user]).await?;
+    tokens::revoke_all(transaction, user).await
 }
 
 /// Deletes a user's identity, and ends the suspension that belongs to it.

@@ -171,7 +171,7 @@ impl Store {
         let record = AuditRecord {
             creator: "ldap:check".into(),
             execution: None,
-            operation: "update",
+            action: "suspend user".into(),
             kind: "users".into(),
             identifier: AuditSubject {
                 id: Some(account.username.to_string()),
@@ -187,11 +187,13 @@ impl Store {
         Ok(true)
     }
 
-    /// Removes an account's link and ends its suspension, so that the entry with its name can be linked to it.
+    /// Removes an account's link and ends its suspension, so that the entry with its name can be linked to it. The
+    /// sessions and tokens of the former entry end.
     pub async fn ldap_account_unlink(&self, cluster: &WritableCluster, user: i32) -> Result<(), StoreError> {
         let mut client = self.writer(cluster).await?;
         let transaction = client.transaction().await?;
         identities::unlink(&transaction, user).await?;
+        crate::users::tokens::revoke_all(&transaction, user).await?;
         transaction.commit().await
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod authority;
 pub(crate) mod external_identities;
 pub(crate) mod identity_providers;
 pub(crate) mod ldap_accounts;
+pub(crate) mod limited_accounts;
 pub(crate) mod logins;
 pub(crate) mod tenants;
 pub(crate) mod tokens;
@@ -16,8 +17,8 @@ use std::net::IpAddr;
 
 use crate::connection::Transaction;
 use crate::users::authority::Bookkeeping;
-use crate::{RequestPreconditions, Store, StoreError, WritableAccount, WritableCluster};
-use conclave_model::{TenantName, Username};
+use crate::{AccountOwner, RequestPreconditions, Store, StoreError, WritableAccount, WritableCluster};
+use conclave_model::{TenantName, TenantRole, Username};
 
 /// The fields of a user that authentication needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +41,10 @@ pub struct UserRow {
     /// Permission overrides that administrators have set: whether a permission is granted, by permission name and then
     /// by role.
     pub permission_changes: serde_json::Value,
+    /// The number of times that the user's sessions and tokens were revoked.
+    pub revocations: i32,
+    /// The owner, if this is a limited account. `roles` and `tenants` are then already limited.
+    pub owner: Option<AccountOwner>,
 }
 
 /// Who verifies the identity of a user.
@@ -74,19 +79,24 @@ impl UserRow {
 /// A change to a user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UserChange {
-    /// The password, as a PHC string.
+    /// The password, as a PHC string. Changing it revokes the user's sessions and tokens.
     Password(String),
     /// Whether the console shows the getting-started guide to the user.
     GettingStarted(bool),
 }
 
-pub(crate) const USER_COLUMNS: &str = "u.id, u.username, u.password_hash,
-    u.role || ARRAY(SELECT g.role FROM user_group_members m JOIN user_groups g ON g.id = m.group_id
-        WHERE m.user_id = u.id) AS roles,
-    u.active, ARRAY(SELECT a.source FROM login_attempts a
+/// The columns for [`user_from_row`]. A limited account is read with the state and the roles of its owner.
+pub(crate) const USER_COLUMNS: &str = "u.id, u.username, u.password_hash, u.revocations, u.limit_tenant, u.limit_role,
+    (SELECT o.username FROM users o WHERE o.id = u.limit_owner_id) AS limit_owner,
+    coalesce((SELECT o.active FROM users o WHERE o.id = u.limit_owner_id), u.active) AS active,
+    coalesce((SELECT o.role FROM users o WHERE o.id = u.limit_owner_id), u.role)
+        || ARRAY(SELECT g.role FROM user_group_members m JOIN user_groups g ON g.id = m.group_id
+            WHERE m.user_id = coalesce(u.limit_owner_id, u.id)) AS roles,
+    ARRAY(SELECT a.source FROM login_attempts a
         WHERE a.user_id = u.id AND a.forgotten_at > now()) AS failed_login_addresses,
     (SELECT coalesce(jsonb_object_agg(t.tenant_name, t.roles), '{}') FROM (
-        SELECT r.tenant_name, jsonb_agg(DISTINCT r.role) AS roles FROM tenant_roles r WHERE r.user_id = u.id
+        SELECT r.tenant_name, jsonb_agg(DISTINCT r.role) AS roles FROM tenant_roles r
+        WHERE r.user_id = coalesce(u.limit_owner_id, u.id)
         GROUP BY r.tenant_name) t) AS tenants,
     (SELECT coalesce(jsonb_object_agg(c.permission, c.roles), '{}') FROM (
         SELECT permission, jsonb_object_agg(role, is_held) AS roles FROM permission_changes GROUP BY permission) c)
@@ -94,13 +104,22 @@ pub(crate) const USER_COLUMNS: &str = "u.id, u.username, u.password_hash,
 
 pub(crate) fn user_from_row(row: &tokio_postgres::Row) -> UserRow {
     let tokio_postgres::types::Json(tenants) = row.get("tenants");
-    from_row! { row => UserRow,
-        id, username, password_hash, roles, active, failed_login_addresses, permission_changes, tenants: tenants
+    let user = from_row! { row => UserRow,
+        id, username, password_hash, roles, active, failed_login_addresses, permission_changes, revocations,
+        tenants: tenants, owner: None
+    };
+    match row.get::<_, Option<Username>>("limit_owner") {
+        Some(owner) => user.limited_to(
+            owner,
+            row.get("limit_tenant"),
+            TenantRole::from_name(row.get("limit_role")),
+        ),
+        None => user,
     }
 }
 
 impl Store {
-    /// Returns the user with this name, ignoring case.
+    /// Returns the user or limited account with this name, ignoring case.
     pub async fn user_find(&self, username: &Username) -> Result<Option<UserRow>, StoreError> {
         let client = self.client().await?;
         let sql = format!("SELECT {USER_COLUMNS} FROM users u WHERE lower(u.username) = lower($1)");
@@ -131,10 +150,14 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the users who have a role in a tenant, directly or through a group.
+    /// Returns the users who have a role in a tenant, directly or through a group, and the tenant's limited accounts
+    /// that have a valid token.
     pub async fn tenant_users(&self, tenant: &TenantName) -> Result<Vec<UserRow>, StoreError> {
         let sql = format!(
-            "SELECT {USER_COLUMNS} FROM users u WHERE u.id IN (SELECT user_id FROM tenant_roles WHERE tenant_name = $1)"
+            "SELECT {USER_COLUMNS} FROM users u WHERE u.id IN (
+                SELECT user_id FROM tenant_roles WHERE tenant_name = $1
+                UNION ALL SELECT l.id FROM users l JOIN tokens t ON t.limited_account_id = l.id
+                    WHERE l.limit_tenant = $1 AND (t.expires_at IS NULL OR t.expires_at >= now()))"
         );
         let rows = self.client().await?.read(&sql, &[&tenant]).await?;
         Ok(rows.iter().map(user_from_row).collect())
@@ -162,7 +185,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`] if the user does not exist.
     pub async fn user_id(&self, username: &Username) -> Result<i32, StoreError> {
-        let sql = "SELECT id FROM users WHERE lower(username) = lower($1)";
+        let sql = "SELECT id FROM users WHERE lower(username) = lower($1) AND limit_owner_id IS NULL";
         let row = self.client().await?.read_opt(sql, &[&username]).await?;
         Ok(row.ok_or_else(|| StoreError::not_found("User", username))?.get(0))
     }
@@ -170,26 +193,28 @@ impl Store {
     /// Updates a user.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] if the user does not exist.
+    /// [`StoreError::NotFound`] if the user does not exist; [`StoreError::Forbidden`] if the caller's credential has
+    /// been revoked meanwhile.
     pub async fn user_update(&self, account: &WritableAccount, change: &UserChange) -> Result<(), StoreError> {
         let id = account.user_id;
-        let client = self.writer(account).await?;
-        let set = |column| format!("UPDATE users SET {column} = $2 WHERE id = $1");
-        let changed = match change {
+        let mut client = self.writer(account).await?;
+        let transaction = client.transaction().await?;
+        tokens::lock_account(&transaction, account).await?;
+        match change {
             UserChange::Password(hash) => {
-                let end_sessions = "WITH ended AS (DELETE FROM tokens WHERE user_id = $1 AND description = $3)";
                 // The account may have been linked to a provider since the caller has checked.
-                let sql = format!("{end_sessions} {} AND password_hash <> 'oidc'", set("password_hash"));
-                client.execute(&sql, &[&id, hash, &crate::CONSOLE_SESSION]).await
+                let sql = "UPDATE users SET password_hash = $2 WHERE id = $1 AND password_hash <> 'oidc'";
+                if transaction.write(sql, &[&id, hash]).await? == 0 {
+                    return Err(StoreError::not_found("User", id));
+                }
+                tokens::revoke_all(&transaction, id).await?;
             }
             UserChange::GettingStarted(is_enabled) => {
-                client.execute(&set("show_getting_started"), &[&id, is_enabled]).await
+                let sql = "UPDATE users SET show_getting_started = $2 WHERE id = $1";
+                transaction.write(sql, &[&id, is_enabled]).await?;
             }
-        };
-        match changed.map_err(StoreError::from_write)? {
-            0 => Err(StoreError::not_found("User", id)),
-            _ => Ok(()),
         }
+        transaction.commit().await
     }
 
     /// Sets the system role of a user.
@@ -205,15 +230,22 @@ impl Store {
     }
 
     /// Activates or deactivates a user. Returns whether the state changed.
+    ///
+    /// Both revoke the user's sessions and tokens, because the deactivation by an earlier release has kept them.
     pub async fn user_activate(&self, cluster: &WritableCluster, id: i32, active: bool) -> Result<bool, StoreError> {
-        let client = self.writer(cluster).await?;
+        let mut client = self.writer(cluster).await?;
+        let transaction = client.transaction().await?;
         // An administrator's decision replaces a suspension, which would end when the person returns to the directory.
         let sql = "WITH replaced AS (
                 UPDATE external_identities SET is_suspended = false WHERE user_id = $1 AND is_suspended
                 RETURNING user_id)
             UPDATE users SET active = $2 WHERE id = $1 AND (EXISTS (SELECT FROM replaced) OR active <> $2)";
-        let changed = client.write(sql, &[&id, &active]).await?;
-        Ok(changed > 0)
+        let is_changed = transaction.write(sql, &[&id, &active]).await? > 0;
+        if is_changed {
+            tokens::revoke_all(&transaction, id).await?;
+        }
+        transaction.commit().await?;
+        Ok(is_changed)
     }
 
     /// Deletes a user who owns no resources and is not in any tenant or group.
@@ -256,7 +288,7 @@ impl Store {
     }
 }
 
-/// Describes the rows that keep a user from being deleted: for each table, the first few names.
+/// Describes the rows that keep a user or its limited accounts from being deleted: for each table, the first few names.
 async fn owned_resources(transaction: &Transaction<'_>, user: i32) -> Result<Vec<String>, StoreError> {
     let references = "SELECT c.conrelid::regclass::text AS table_name, quote_ident(a.attname) AS column_name,
             (SELECT quote_ident(min(n.attname)) FROM pg_attribute n
@@ -270,7 +302,10 @@ async fn owned_resources(transaction: &Transaction<'_>, user: i32) -> Result<Vec
         let label = reference
             .get::<_, Option<String>>("label")
             .unwrap_or_else(|| "'unnamed'".into());
-        let sql = format!("SELECT {label}::text AS name FROM {table} WHERE {column} = $1 LIMIT 4");
+        let sql = format!(
+            "SELECT {label}::text AS name FROM {table}
+            WHERE {column} = ANY(ARRAY(SELECT id FROM users WHERE id = $1 OR limit_owner_id = $1)) LIMIT 4"
+        );
         let rows = transaction.read(&sql, &[&user]).await?;
         let mut names: Vec<String> = rows.iter().map(|row| row.get("name")).collect();
         names.iter_mut().skip(3).for_each(|name| *name = "and more".into());

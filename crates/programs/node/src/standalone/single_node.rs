@@ -33,6 +33,10 @@ fn no_cluster() -> ClusterError {
 
 #[async_trait::async_trait]
 impl ClusterView for SingleNode {
+    fn supports(&self, _: conclave_types::Feature) -> bool {
+        true
+    }
+
     async fn nodes(&self) -> Vec<NodeView> {
         vec![NodeView {
             id: self.identity.node_id,

@@ -52,19 +52,14 @@ static USERS: ResourceType<User> = ResourceType {
         form("Revoke role", Permission::TenantRemoveUser, member_fields, |values| {
             one(Method::DELETE, "/tenants/users", values)
         }),
-        form(
-            "Set password",
-            Permission::UserUpdate,
-            || vec![field("username", USER, "User"), password_field()],
-            |values| {
-                let values: UserValues<'_> = stored::read(values);
-                one(
-                    Method::POST,
-                    &resource_path("users", values.username),
-                    &json!({"password": values.password}),
-                )
-            },
-        )
+        form("Set password", Permission::UserUpdate, set_password_fields, |values| {
+            let values: UserValues<'_> = stored::read(values);
+            one(
+                Method::POST,
+                &resource_path("users", values.username),
+                &json!({"password": values.password}),
+            )
+        })
         .for_row(),
         form("Link to provider", Permission::OidcSet, link_fields, |values| {
             let values: UserValues<'_> = stored::read(values);
@@ -77,9 +72,13 @@ static USERS: ResourceType<User> = ResourceType {
             (Method::POST, resource_path("users/unlock", &user.username), json!({}))
         })
         .offered_if(|user| user.is_locked),
-        action("Deactivate", Permission::UserSetActivated, "", |user| {
-            activation(user, "deactivate")
-        })
+        action(
+            "Deactivate",
+            Permission::UserSetActivated,
+            "The user's sessions and API tokens will end. Activating the user does not restore them.",
+            |user: &User| activation(user, "deactivate"),
+        )
+        .withheld_from(|user| Some(user.username.as_str()))
         .offered_if(|user| user.active && *user.username != *"admin"),
         action("Activate", Permission::UserSetActivated, "", |user| {
             activation(user, "activate")
@@ -91,6 +90,7 @@ static USERS: ResourceType<User> = ResourceType {
             "The user must not own any resources or belong to any tenant or group.",
             |user: &User| delete("users", &user.username),
         )
+        .withheld_from(|user| Some(user.username.as_str()))
         .offered_if(|user| *user.username != *"admin"),
     ],
     description: "",
@@ -214,6 +214,9 @@ static TOKENS: ResourceType<Token> = ResourceType {
         ("Token", |token, _| html! { code { (token.id) } }),
         ("Owner", |token, _| html! { (token.username) }),
         ("Description", |token, _| render_optional(token.description.as_deref())),
+        ("Limited to", |token, _| {
+            html! { @if let Some(tenant) = &token.tenant_name { (render_role(tenant, &token.role)) } }
+        }),
         ("Last used", |token, _| render_optional_time(token.last_used)),
         ("Expires", |token, _| {
             html! {
@@ -276,6 +279,13 @@ fn activation(user: &User, action: &str) -> ApiRequest {
 
 fn password_field() -> FormField {
     field("password", PASSWORD, "Password").with_constraint("min_length", 5)
+}
+
+fn set_password_fields() -> Vec<FormField> {
+    vec![
+        field("username", USER, "User"),
+        password_field().with_hint("A new password ends the user's sessions and API tokens."),
+    ]
 }
 
 fn role_field() -> FormField {
@@ -345,6 +355,12 @@ fn token_fields() -> Vec<FormField> {
         field("expiration_date", "string", "Expiry")
             .optional()
             .with_hint("For example, +30d or 2030-01-31 22:00 (UTC)."),
+        field("tenant_name", TENANT, "Tenant")
+            .optional()
+            .with_hint("Limits the token to this tenant. Without a tenant, the token has all your rights."),
+        role_field()
+            .optional()
+            .with_hint("Limits the token to this role in that tenant. A viewer can only read."),
     ]
 }
 

@@ -127,6 +127,8 @@ struct RowAction<T> {
     is_offered: fn(&T) -> bool,
     /// Returns the resource's ownership if only its creator and administrators may act.
     reserved_for: fn(&T) -> Option<&Ownership>,
+    /// Returns the user to whom the action is not offered.
+    withheld_from: fn(&T) -> Option<&str>,
     request: fn(&T) -> ApiRequest,
     reveals: Option<&'static str>,
 }
@@ -143,6 +145,7 @@ const fn action<T>(
         warning,
         is_offered: |_| true,
         reserved_for: |_| None,
+        withheld_from: |_| None,
         request,
         reveals: None,
     }
@@ -153,7 +156,15 @@ impl<T> RowAction<T> {
         let is_creator = |owner: &Ownership| owner.created_by.as_deref() == Some(&*permissions.username);
         let has_access =
             (self.reserved_for)(item).is_none_or(is_creator) || permissions.allows(Permission::Administrators);
-        has_access && (self.is_offered)(item)
+        let is_withheld = (self.withheld_from)(item) == Some(permissions.username.as_str());
+        let can_upload_code = Permission::UPLOADS_CODE.into_iter().any(|to| permissions.allows(to));
+        let may_reveal = self.reveals.is_none() || can_upload_code;
+        has_access && may_reveal && !is_withheld && (self.is_offered)(item)
+    }
+
+    const fn withheld_from(mut self, user: fn(&T) -> Option<&str>) -> Self {
+        self.withheld_from = user;
+        self
     }
 
     const fn offered_if(mut self, is_offered: fn(&T) -> bool) -> Self {

@@ -8,7 +8,15 @@ pub(in crate::schema) const API_AUDIT_LOG: Fields = Fields::Pairs(&[
     ("created_at", "rtrim(api_time(a.created_at), 'Z')"),
     ("creator_name", "a.creator_name"),
     ("execution_id", "a.execution_id"),
-    ("operation", "a.operation"),
+    // `cfy` shows no other field that could tell a refusal from a change.
+    (
+        "operation",
+        "CASE o.outcome WHEN 'done' THEN a.operation
+        WHEN 'suppressed' THEN 'suppressed: ' || (a.changes ->> 'suppressed_requests') || ' requests'
+        ELSE o.outcome || ': ' || coalesce(a.action, a.operation) END",
+    ),
+    ("action", "a.action"),
+    ("outcome", "o.outcome"),
     ("ref_table", "a.ref_table"),
     // 52 bits of a hash, so that every JSON parser keeps the number exact.
     (
@@ -69,7 +77,8 @@ pub(in crate::schema) const API_TOKENS: Fields = Fields::Pairs(&[
     ("id", "t.id"),
     ("username", "u.username"),
     ("value", "'ctok-' || t.id || '-********'"),
-    ("role", "u.role"),
+    ("role", "coalesce(l.limit_role, u.role)"),
+    ("tenant_name", "l.limit_tenant"),
     ("expiration_date", "api_time(t.expires_at)"),
     ("last_used", "api_time(t.last_used_at)"),
     ("description", "t.description"),
