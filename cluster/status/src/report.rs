@@ -103,6 +103,12 @@ macro_rules! components {
         }
 
         impl NodeReport {
+    /// Returns the number of logs and events that wait in the node's broker, if that is running.
+    pub fn broker_backlog(&self) -> Option<u32> {
+        let details = self.parts.broker.as_ref()?.details.as_ref()?;
+        details.enabled()?.broker.backlog
+    }
+
             $(#[doc = concat!("Returns the details of the component `", stringify!($name), "`.")]
             pub fn $name(&self) -> Option<&$details> {
                 self.parts.$name.as_ref()?.details.as_ref()

@@ -90,6 +90,10 @@ impl RollingRestart {
         let has_timed_out = timeout.is_some_and(|timeout| view.step_age >= timeout);
         let is_idle = work.drained && work.running == 0;
         if has_timed_out || (is_idle && was_idle) {
+            if self.must_wait_for_broker(node) {
+                let message = format!("waiting for the logs and events in the broker of {name}");
+                return self.announce(message, Action::Wait);
+            }
             return self.store(Self::finish_step);
         }
         if is_idle != was_idle {
@@ -113,6 +117,13 @@ impl RollingRestart {
             _ if is_waiting => self.announce(format!("waiting for custom workflows on {name}"), Action::Wait),
             _ => Action::Wait,
         }
+    }
+
+    /// The restart may activate another version of RabbitMQ, which starts with empty queues. A broker that was already
+    /// unhealthy is not awaited, because its backlog may only shrink after the restart.
+    fn must_wait_for_broker(&self, node: &NodeStatus) -> bool {
+        let backlog = node.report.as_ref().and_then(NodeReport::broker_backlog).unwrap_or(0);
+        backlog > 0 && !self.known_problems.contains(&format!("{}/broker", node.name))
     }
 
     fn restart(&self, view: &View<'_>, node: &NodeStatus, kind: RestartKind, replaces: Option<&str>) -> Action {

@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::details::{ExecutorDetails, PostgresDetails};
+use crate::details::{BrokerDetails, ExecutorDetails, Optional, PostgresDetails};
 use crate::example::{assessed, component, stop};
 use crate::{LeaderStatus, NodeStatus};
 
@@ -25,6 +25,8 @@ struct Node {
     down_until: u64,
     /// The tick until which a custom workflow runs on it.
     busy_until: u64,
+    /// The tick until which its broker has a backlog.
+    backlog_until: u64,
     handled: BTreeSet<String>,
 }
 
@@ -62,6 +64,9 @@ impl World {
             drained: self.drained.contains(&node.id),
             ..ExecutorDetails::default()
         });
+        let mut messaging = BrokerDetails::default();
+        messaging.broker.backlog = Some(u32::from(model.backlog_until > self.now));
+        report.parts.broker = component(Optional::Enabled(messaging));
         if let Some(PostgresDetails::Managed(server)) = &mut report.parts.postgres.as_mut().unwrap().details {
             server.process = Some(model.starts);
         }
@@ -105,6 +110,10 @@ impl World {
         assert!(
             may_interrupt || self.node(id).busy_until <= self.now,
             "a workflow is running"
+        );
+        assert!(
+            options.postgres_only || self.node(id).backlog_until <= self.now,
+            "the broker has a backlog"
         );
         self.nodes[id.0 as usize - 1].requested_restarts += 1;
         let ticks = if self.rng.random_ratio(1, 40) {
@@ -164,6 +173,7 @@ fn run(seed: u64) -> RollingRestart {
     let size = [1, 3, 3, 5][rng.random_range(0..4)];
     let node = |_| Node {
         busy_until: rng.random_range(0..150),
+        backlog_until: rng.random_range(0..150),
         ..Node::default()
     };
     let nodes = (0..size).map(node).collect();
@@ -251,6 +261,37 @@ fn only_problems_that_a_restart_worsens_block_it() {
                 .ends_with(&format!("{subject}: it is so"))
         );
     }
+}
+
+#[test]
+fn the_backlog_of_a_broker_that_was_already_unhealthy_does_not_delay_a_restart() {
+    let status = assessed(1, |status, _| {
+        let mut messaging = BrokerDetails::default();
+        messaging.broker.backlog = Some(7);
+        let parts = &mut status.nodes[0].report.as_mut().unwrap().parts;
+        parts.broker = component(Optional::Enabled(messaging));
+        parts.executor = component(ExecutorDetails::default());
+    });
+    let options = RestartOptions {
+        postgres_only: false,
+        workflow_timeout_seconds: Some(0),
+    };
+    let view = View {
+        status: &status,
+        drained: &[],
+        successor: &|_| None,
+        step_age: TICK,
+        unhealthy_for: Duration::ZERO,
+        is_cancelled: false,
+    };
+    let next = |restart: &RollingRestart| match restart.decide(&view) {
+        Action::Store(next) => *next,
+        other => panic!("{other:?}"),
+    };
+    let mut restart = RollingRestart::plan("run".into(), options, &status, Timestamp::UNIX_EPOCH).unwrap();
+    assert!(next(&restart).message.ends_with("in the broker of node1"));
+    restart.known_problems.insert("node1/broker".into());
+    assert!(matches!(next(&restart).steps[0], Step::Restart { .. }));
 }
 
 #[test]

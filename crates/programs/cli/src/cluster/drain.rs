@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use conclave_status::{ClusterStatus, NodeReport};
 use serde_json::json;
 
 use super::NodeArgs;
@@ -45,19 +46,11 @@ pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> 
     }
     let mut last = String::new();
     loop {
-        let work = fetch_status(&config)
-            .await
-            .map(|status| status.report(name)?.executor().cloned());
-        let remaining = match work {
-            Ok(Some(work)) if work.is_drained_and_idle() => break,
-            Ok(Some(work)) => format!(
-                "{} operations and {} executions on {name}",
-                work.operations + work.waiting,
-                work.running
-            ),
-            Ok(None) => format!("{name}, which is not responding"),
-            Err(error) => format!("the cluster's status: {error:#}"),
+        let remaining = match fetch_status(&config).await {
+            Ok(status) => remaining_work(&status, name),
+            Err(error) => Some(format!("the cluster's status: {error:#}")),
         };
+        let Some(remaining) = remaining else { break };
         if timeout.is_some_and(|seconds| started.elapsed().as_secs() >= seconds) {
             bail!(
                 "timed out waiting for {remaining}. The node stays drained: run this command again, \
@@ -88,6 +81,25 @@ pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> 
         &text,
     );
     Ok(())
+}
+
+/// Describes the work that would be interrupted or lost if the node stopped now.
+fn remaining_work(status: &ClusterStatus, name: &str) -> Option<String> {
+    let report = status.report(name);
+    let Some(work) = report.and_then(NodeReport::executor) else {
+        return Some(format!("{name}, which is not responding"));
+    };
+    if !work.is_drained_and_idle() {
+        let operations = work.operations + work.waiting;
+        return Some(format!(
+            "{operations} operations and {} executions on {name}",
+            work.running
+        ));
+    }
+    // An upgrade of the machine may replace RabbitMQ, which then starts with empty queues.
+    let is_delivering = report?.parts.broker.as_ref()?.health.healthy;
+    let backlog = report?.broker_backlog()?;
+    (is_delivering && backlog > 0).then(|| format!("{backlog} logs and events in the broker of {name}"))
 }
 
 pub(super) async fn undrain(node: &NodeArgs, name: &str) -> Result<()> {
