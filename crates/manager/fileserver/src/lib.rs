@@ -5,6 +5,7 @@
 //! streamed from a peer. This crate handles paths, tenants and HTTP. It does not interpret the files or replicate them.
 
 mod conditional;
+mod confirmation;
 mod directory;
 mod error;
 mod get;
@@ -14,7 +15,7 @@ mod write;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, State};
@@ -26,6 +27,7 @@ use conclave_auth::{TenantPermit, TenantPool};
 use conclave_filesync::{FileSync, UploadLimits};
 use conclave_store::{Store, request_retry};
 use conclave_workdirs::Workdirs;
+use futures::future::BoxFuture;
 use http::HeaderMap;
 use serde::Deserialize;
 
@@ -54,6 +56,8 @@ pub struct FileServer {
     pub workdirs: Workdirs,
     /// Directory in which uploads are staged until they are complete.
     pub work_dir: PathBuf,
+    /// Starts a check that returns whether a majority confirms the primary that this node uses.
+    pub check_primary: Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>,
 }
 
 /// Returns the file server's routes.
@@ -116,6 +120,9 @@ impl FileServer {
         client: IpAddr,
     ) -> Result<AuthorizedRead, FileServerError> {
         let target = self.parse_path(encoded_path)?;
+        if conclave_blueprint::builtin_types_at(&target.path.to_string()).is_none() {
+            self.confirm_read().await?;
+        }
         if target.read_access == ReadAccess::Public {
             return Ok(AuthorizedRead {
                 target,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use axum::Router;
 use conclave_agent_manager::{AgentManager, AgentManagerOptions, AgentNetworks};
+use conclave_audit::AuditLog;
 use conclave_auth::{Authenticator, Ldap, Oidc};
 use conclave_config::{NodeConfig, StatusContract};
 use conclave_consensus::{IrreversibleStep, StateLog, StepKind};
@@ -42,6 +43,7 @@ pub(crate) struct ApplicationInputs<'a> {
     pub(crate) identity: &'a NodeIdentity,
     pub(crate) tasks: &'a Tasks,
     pub(crate) store: &'a Store,
+    pub(crate) audit: &'a AuditLog,
     pub(crate) files: &'a FileSync,
     pub(crate) secrets: &'a Secrets,
     pub(crate) messaging: &'a Messaging,
@@ -95,6 +97,9 @@ impl Application {
         for (protection, reason) in sandboxes.missing() {
             tracing::warn!(protection, "{reason}");
         }
+        if let Err(error) = sandboxes.clear_after_reboot() {
+            tracing::warn!(%error, "failed to empty the tenants' temporary directories after a reboot");
+        }
         let environments = operations::environments(config, &sandboxes, store, inputs.files, tasks)?;
         let worker_options = operations::worker_options(
             config,
@@ -111,7 +116,17 @@ impl Application {
             WorkerStart::OnFirstOperation => (ManagementWorker::unstarted(worker_options, tasks), Vec::new()),
         };
         let lost_entry_dirs = (cluster.lost_entry_dirs)();
-        let workdirs = operations::workdirs(config, &sandboxes, store, inputs.files, &lost_entry_dirs, tasks)?;
+        let workdirs = operations::workdirs(
+            config,
+            &sandboxes,
+            &environments,
+            store,
+            inputs.files,
+            &lost_entry_dirs,
+            tasks,
+        )?;
+        let package_source = operations::package_source(config, store, inputs.files);
+        package_source.start_requested_installations(environments.clone(), workdirs.clone(), tasks);
 
         let executor_options = ExecutorOptions {
             manager_name: config.node.name.clone(),
@@ -232,18 +247,20 @@ pub(crate) fn start_api(
     let authenticator = Authenticator::new(inputs.store.clone(), tasks, trusted_proxies)
         .with_ldap(ldap.clone())
         .with_bootstrap(inputs.schema.clone());
+    let primary_source = Arc::clone(&cluster);
     let file_server = conclave_fileserver::router(FileServer {
         files: inputs.files.clone(),
         store: inputs.store.clone(),
         authenticator: authenticator.clone(),
         workdirs: application.workdirs.clone(),
         work_dir: work_dir.clone(),
+        check_primary: Arc::new(move || primary_source.check_primary()),
     });
     let service_layer = Services {
         plans: conclave_services::PlanCache::default(),
         agent_manager: Arc::clone(&application.agent_manager),
         ldap,
-        oidc: Oidc::new(inputs.store.clone(), inputs.secrets.clone()),
+        oidc: Oidc::new(inputs.store.clone(), inputs.secrets.clone(), inputs.audit.clone()),
         store: inputs.store.clone(),
         secrets: inputs.secrets.clone(),
         executor: application.executor.clone(),
@@ -261,6 +278,7 @@ pub(crate) fn start_api(
         python_packages: tokio::sync::OnceCell::new(),
         metrics: Arc::clone(&application.metrics),
         authenticator,
+        audit: inputs.audit.clone(),
         admission: conclave_rest::Admission::default(),
         memory: conclave_runtime::MemoryPool::new(request_memory(inputs.config)),
         list_cache: conclave_rest::ListCache::default(),
@@ -271,6 +289,8 @@ pub(crate) fn start_api(
         shutdown: tasks.shutdown(),
     });
     state.services.start_cleanup(&state.tasks);
+    state.audit.start(inputs.schema, tasks);
+    let file_server = conclave_rest::audit_file_server(file_server, state.clone());
     let router = conclave_rest::router(state.clone()).merge(conclave_rest::traced(file_server));
     Ok(Api { state, router })
 }

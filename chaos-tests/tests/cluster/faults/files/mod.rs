@@ -5,3 +5,4 @@ mod large;
 mod limits;
 mod replication;
 mod space;
+mod stale_reads;
