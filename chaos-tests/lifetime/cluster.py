@@ -13,7 +13,7 @@ from typing import Any
 
 from .api import Api, Status
 from .commands import command_of
-from .lab import network
+from .lab import external_database, network
 from .lab.machine import Result
 from .lab.node import Node
 from .lab.services import WEBHOOK_PORT, BackupTarget
@@ -68,6 +68,7 @@ class Cluster:
             "operations": {"python": str(lab / "python/bin/python")},
             "workflows": {"task_retry_interval": 5},
             "status_api": {"webhooks": [webhook]},
+            "insecure_hosts": [network.HUB, external_database.ADDRESS],
         }
 
     @property

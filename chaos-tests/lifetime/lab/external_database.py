@@ -6,10 +6,12 @@ from .machine import Machine
 from .network import NODES
 from .system import shell
 
+ADDRESS = "10.77.4.1"
+
 
 class ExternalDatabase(Machine):
     def __init__(self, lab: Path) -> None:
-        super().__init__(lab, "database", "10.77.4.1")
+        super().__init__(lab, "database", ADDRESS)
         programs = shell("ls -d /usr/lib/postgresql/*/bin").split()[-1]
         self._run_as_owner = f"setpriv --reuid postgres --regid postgres --clear-groups {programs}"
         self._password_file = self.directory / "password"

@@ -2,6 +2,7 @@
 
 mod access;
 mod administration;
+mod connections;
 mod local_cluster;
 mod machines;
 mod older_releases;

@@ -38,6 +38,7 @@ async fn all_requests_to_other_servers_use_the_proxy_and_those_within_the_cluste
     let s3 = json!({"endpoint": "https://s3.test", "access_key_id": "key", "secret_access_key_file": secret});
     test.configure(1, &format!("backup: {}\n", json!({"target": "s3://bucket", "s3": s3})));
     test.configure(1, "uploads: {trust_proxy: true}\n");
+    test.configure(1, "insecure_hosts: [webhook.test]\n");
     let webhook = json!({"url": "http://webhook.test/", "secret_file": secret});
     test.configure(1, &format!("status_api: {}\n", json!({"webhooks": [webhook]})));
     let mut manager = test.cluster.command(1);

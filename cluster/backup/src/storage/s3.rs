@@ -50,13 +50,17 @@ impl S3Store {
     /// Creates the client for `bucket/prefix`.
     pub(super) fn new(location: &str, options: &S3Section) -> Result<Self, StoreError> {
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-        let client = HttpsClient::for_external(options.ca_file.as_deref(), options.allow_http)
+        let mut client = HttpsClient::for_external(options.ca_file.as_deref(), true)
             .map_err(|error| format!("backup.s3.ca_file: {error}"))?;
+        if options.allow_http {
+            client = client.exempt_from_tls();
+        }
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
             .with_region(&options.region)
             .with_credentials(s3_credentials::provider(bucket, options)?)
-            .with_allow_http(options.allow_http)
+            // The client decides which hosts are exempt from TLS.
+            .with_allow_http(true)
             .with_conditional_put(S3ConditionalPut::ETagMatch)
             // Buckets with Object Lock reject uploads that have no checksum.
             .with_checksum_algorithm(Checksum::SHA256)

@@ -1,12 +1,13 @@
 //! The credentials for an S3 target: an access key in files, or the role of the machine or container.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use conclave_config::S3Section;
-use conclave_net::HttpsClient;
+use conclave_net::{HttpsClient, check_credential_url};
 use conclave_runtime::DetachedThreads;
 use object_store::CredentialProvider;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, AwsCredentialProvider};
@@ -15,6 +16,8 @@ use super::StoreError;
 use super::s3_http::Connector;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
+/// The IPv6 network `fd00:ec2::/32`, which has the metadata services of EC2 and EKS.
+const AWS_METADATA_PREFIX: [u16; 2] = [0xfd00, 0x0ec2];
 /// The variables that select a role. Others, such as an access key, must not override the configuration.
 const ROLE_VARIABLES: [(&str, AmazonS3ConfigKey); 9] = [
     ("AWS_WEB_IDENTITY_TOKEN_FILE", AmazonS3ConfigKey::WebIdentityTokenFile),
@@ -61,15 +64,37 @@ fn role_provider(bucket: &str, options: &S3Section) -> Result<AwsCredentialProvi
     if let Some(endpoint) = &options.metadata_endpoint {
         builder = builder.with_metadata_endpoint(endpoint.trim_end_matches('/'));
     }
+    for key in [
+        AmazonS3ConfigKey::MetadataEndpoint,
+        AmazonS3ConfigKey::ContainerCredentialsFullUri,
+    ] {
+        if let Some(endpoint) = builder.get_config_value(&key) {
+            check_metadata_endpoint(&endpoint)?;
+        }
+    }
     let is_set = |key| builder.get_config_value(&key).is_some();
     let uses_token_service = is_set(AmazonS3ConfigKey::WebIdentityTokenFile) && is_set(AmazonS3ConfigKey::RoleArn);
     let client = match uses_token_service {
         true => HttpsClient::for_external(None, false)?,
-        false => HttpsClient::without_proxy()?,
+        false => HttpsClient::without_proxy()?.exempt_from_tls(),
     };
     let builder = builder.with_retry(super::s3::retries());
     let unused_store = builder.with_http_connector(Connector(client)).build()?;
     Ok(Arc::clone(unused_store.credentials()))
+}
+
+/// A metadata service has no TLS, but its address is not routed beyond the machine's own host.
+fn check_metadata_endpoint(endpoint: &str) -> Result<(), StoreError> {
+    let url: http::Uri = endpoint.parse()?;
+    let is_metadata_address = match url.host().unwrap_or_default().trim_matches(['[', ']']).parse() {
+        Ok(IpAddr::V4(address)) => address.is_link_local(),
+        Ok(IpAddr::V6(address)) => address.segments().starts_with(&AWS_METADATA_PREFIX),
+        Err(_) => false,
+    };
+    if !is_metadata_address {
+        check_credential_url(&url)?;
+    }
+    Ok(())
 }
 
 /// Reads the files for each request, so that another program can rotate them.

@@ -83,11 +83,12 @@ fn without_tokens(body: &[u8], tokens: &[Option<HeaderValue>]) -> String {
     text
 }
 
-/// Classifies an error for the retry logic. A request that was not sent is always retried. A request that may have
+/// Classifies an error for the retry logic. A request that could not be sent is retried. A request that may have
 /// arrived is retried only if it is idempotent.
 fn to_http_error(error: NetError) -> HttpError {
     match error {
         NetError::NoResponse { .. } => HttpError::new(HttpErrorKind::Timeout, error),
+        NetError::TlsRequired(_) => HttpError::new(HttpErrorKind::Unknown, error),
         _ => HttpError::new(HttpErrorKind::Connect, error),
     }
 }

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use conclave_net::{ExternalConnector, NetError};
+use conclave_net::{ExternalConnector, NetError, check_insecure_host};
 use conclave_runtime::{FailureTimeout, Tasks};
 use conclave_types::Credential;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -38,7 +38,7 @@ pub struct ExternalOptions {
     pub user: String,
     pub password_file: PathBuf,
     pub database: String,
-    /// PEM file with the CA certificates that verify the server's certificate. Without it, TLS is disabled.
+    /// PEM file with the CA certificates that verify the server's certificate, instead of the system's CAs.
     pub ca_file: Option<PathBuf>,
     /// The name that the server's certificate must have, if that is not `host`.
     pub certificate_name: Option<String>,
@@ -51,6 +51,16 @@ pub enum ExternalError {
     Io { address: String, error: std::io::Error },
     #[error("the server does not support TLS, but external_database.ca_file is set")]
     NoTls,
+    #[error(
+        "the server does not support TLS, so the password was not sent. Enable TLS on the server, or add {host} to the \
+         setting insecure_hosts"
+    )]
+    TlsRequired { host: String },
+    #[error(
+        "failed to verify the server with the system's CAs, so the password was not sent: {error}. Set \
+         external_database.ca_file to the server's CA, or add {host} to the setting insecure_hosts"
+    )]
+    Unverified { host: String, error: NetError },
     #[error("external_database.ca_file: {0}")]
     CaFile(NetError),
     #[error("the TLS handshake failed: {0}")]
@@ -80,6 +90,11 @@ impl From<tokio_postgres::Error> for ExternalError {
 }
 
 impl ExternalError {
+    /// Returns whether the password was withheld because the server has no TLS that the system's CAs verify.
+    pub fn is_insecure(&self) -> bool {
+        matches!(self, Self::TlsRequired { .. } | Self::Unverified { .. })
+    }
+
     /// Returns whether the server may be restarting or failing over.
     pub(super) fn is_unreachable(&self) -> bool {
         matches!(self, Self::Io { .. } | Self::Timeout(_))
@@ -226,7 +241,15 @@ impl ExternalOptions {
         Ok((client, guard))
     }
 
-    /// Opens a connection with keepalives, and with TLS if a CA is configured.
+    /// Checks the server's TLS without logging in.
+    ///
+    /// # Errors
+    /// Fails if the server is unreachable, or if the password could not be sent to it safely.
+    pub async fn check_tls(&self) -> Result<(), ExternalError> {
+        self.open_stream().await.map(drop)
+    }
+
+    /// Opens a connection with keepalives. It has verified TLS, unless the host is exempt and no CA is configured.
     pub(super) async fn open_stream(&self) -> Result<Box<dyn Stream>, ExternalError> {
         let tls = self.tls().await.map_err(ExternalError::CaFile)?;
         with_timeout("connecting", self.dial(tls)).await?
@@ -234,7 +257,10 @@ impl ExternalOptions {
 
     async fn tls(&self) -> Result<Option<ExternalConnector>, NetError> {
         let Some(file) = &self.ca_file else {
-            return Ok(None);
+            if check_insecure_host(&self.host).is_ok() {
+                return Ok(None);
+            }
+            return ExternalConnector::trusting_system().await.map(Some);
         };
         let name = self.certificate_name.as_ref().unwrap_or(&self.host);
         ExternalConnector::trusting_file(file, name).await.map(Some)
@@ -255,10 +281,17 @@ impl ExternalOptions {
             return Ok(Box::new(stream));
         };
         stream.write_all(&SSL_REQUEST).await.map_err(failed)?;
+        let host = self.host.clone();
         if stream.read_u8().await.map_err(failed)? != SSL_ACCEPTED {
-            return Err(ExternalError::NoTls);
+            return Err(match self.ca_file {
+                Some(_) => ExternalError::NoTls,
+                None => ExternalError::TlsRequired { host },
+            });
         }
-        let stream = tls.wrap(&self.host, stream).await.map_err(ExternalError::Handshake)?;
-        Ok(Box::new(stream))
+        match tls.wrap(&self.host, stream).await {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(error) if self.ca_file.is_some() => Err(ExternalError::Handshake(error)),
+            Err(error) => Err(ExternalError::Unverified { host, error }),
+        }
     }
 }

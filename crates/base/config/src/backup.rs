@@ -61,7 +61,8 @@ pub struct S3Section {
     pub metadata_endpoint: Option<String>,
     /// CA certificates (PEM) for verifying the endpoint. By default, the system's are used.
     pub ca_file: Option<PathBuf>,
-    /// Allows an endpoint without TLS, which exposes the database's contents to the network.
+    /// Allows an endpoint without TLS, like an entry in `insecure_hosts`. That exposes the database's contents to the
+    /// network.
     pub allow_http: bool,
     /// The value of the header `x-amz-server-side-encryption`, which some bucket policies require: `AES256`, `aws:kms`
     /// or `aws:kms:dsse`.

@@ -148,6 +148,7 @@ declare_keys! {
         timeout_scale: RESTART,
         status_contract: LIVE,
         trusted_proxies: LIVE => unordered,
+        insecure_hosts: LIVE => unordered,
         data_dir: NODE,
         request_memory: NODE,
         postgres_bin_dir: NODE,

@@ -152,7 +152,20 @@ fn validate(config: &NodeConfig) -> Result<(), String> {
     Ok(())
 }
 
+fn validate_insecure_host(host: &str) -> Result<(), String> {
+    let is_name = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+    if is_name || host.parse::<std::net::IpAddr>().is_ok() {
+        return Ok(());
+    }
+    Err(format!(
+        "insecure_hosts: {host:?} must be one DNS name or IP address, without a scheme, a port or a wildcard"
+    ))
+}
+
 fn validate_network(config: &NodeConfig) -> Result<(), String> {
+    for host in &config.insecure_hosts {
+        validate_insecure_host(host)?;
+    }
     if let Some(tls) = &config.tls {
         for (key, file) in [("certificate_file", &tls.certificate_file), ("key_file", &tls.key_file)] {
             if !file.is_absolute() {
@@ -234,6 +247,15 @@ mod tests {
         assert_eq!(config.external_database.unwrap().port, 5432);
         assert!(from_text(&format!("{text}backup: {{target: /b}}\n"), Path::new("node.yaml")).is_ok());
         assert!(from_text(&text.replace("/secret", "secret"), Path::new("node.yaml")).is_err());
+    }
+
+    #[test]
+    fn insecure_hosts_are_single_hosts() {
+        let with = |hosts: &str| from_text(&format!("{MINIMAL}insecure_hosts: [{hosts}]\n"), Path::new("node.yaml"));
+        with("db_1.example.org, 192.0.2.1, '2001:db8::1'").unwrap();
+        for invalid in ["''", "'*'", "'db:5432'", "'http://db'", "192.0.2.0/24"] {
+            assert!(with(invalid).is_err(), "{invalid}");
+        }
     }
 
     #[test]

@@ -80,6 +80,10 @@ pub struct NodeConfig {
     /// address.
     #[serde(default)]
     pub trusted_proxies: Vec<IpAddr>,
+    /// Names and IP addresses of the hosts that may receive credentials
+    /// [without verified TLS](../security/connections.md). Loopback needs no entry.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub insecure_hosts: Vec<String>,
     /// The memory for the bodies, responses and evaluations of all requests, in MB. One user can use half of it. The
     /// default is a quarter of the machine's memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -395,8 +399,8 @@ pub struct ExternalDatabaseSection {
     pub password_file: PathBuf,
     /// Name of the database.
     pub name: String,
-    /// CA certificates (PEM) for verifying the server, whose certificate must include `host`. Without this key, TLS
-    /// is not used.
+    /// CA certificates (PEM) for verifying the server, whose certificate must include `host`. By default, the
+    /// system's CAs are used, but loopback and `insecure_hosts` are reached without TLS.
     #[serde(default)]
     pub ca_file: Option<PathBuf>,
     /// The name in the server's certificate, if that is not `host`. Cloud SQL uses `PROJECT:INSTANCE`.

@@ -213,6 +213,18 @@ impl ExternalConnector {
         })
     }
 
+    /// Creates a connector that trusts the system's CAs. The certificate must have the name that [`Self::wrap`] gets.
+    ///
+    /// # Errors
+    /// Fails if TLS cannot be configured.
+    pub async fn trusting_system() -> Result<Self, NetError> {
+        let loaded = tokio::task::spawn_blocking(|| crate::external_client(None)).await;
+        let config = loaded.map_err(|error| NetError::Tls(error.to_string()))??;
+        Ok(Self {
+            tls: TlsConnector::from(Arc::new(config)),
+        })
+    }
+
     /// Performs a TLS handshake with `host`.
     ///
     /// # Errors

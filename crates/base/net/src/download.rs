@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
-use crate::{HttpFailure, HttpsClient};
+use crate::{HttpFailure, HttpsClient, NetError, TlsRequired};
 
 /// Timeout for receiving the response headers, including retries.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,6 +33,8 @@ pub enum DownloadError {
     /// The URL is not a valid HTTP or HTTPS URL.
     #[error("{0} is not an http or https URL")]
     InvalidUrl(SecretUrl),
+    #[error(transparent)]
+    TlsRequired(TlsRequired),
     /// The server responded with a status other than 200 or a redirect.
     #[error("{url} responded with {failure}")]
     HttpStatus { url: SecretUrl, failure: HttpFailure },
@@ -88,10 +90,11 @@ async fn get_following_redirects(
             request = request.header(header::AUTHORIZATION, credentials);
         }
         let request = request.body(Full::<Bytes>::default()).map_err(connection_error)?;
-        let response = client
-            .send_with_retries(request, RESPONSE_TIMEOUT)
-            .await
-            .map_err(connection_error)?;
+        let response = match client.send_with_retries(request, RESPONSE_TIMEOUT).await {
+            Ok(response) => response,
+            Err(NetError::TlsRequired(refusal)) => return Err(DownloadError::TlsRequired(refusal)),
+            Err(error) => return Err(connection_error(error)),
+        };
         let location = response.headers().get(header::LOCATION);
         match (response.status(), location.and_then(|location| location.to_str().ok())) {
             (StatusCode::OK, _) => return Ok((target, response.into_body())),

@@ -30,6 +30,9 @@ pub enum NetError {
     /// The certificate of an HTTPS server was rejected, so a retry cannot succeed.
     #[error("{peer}: {reason}")]
     UntrustedServer { peer: String, reason: String },
+    /// The request was not sent, so a retry cannot succeed until the URL or the setting changes.
+    #[error(transparent)]
+    TlsRequired(#[from] crate::TlsRequired),
     /// No response arrived, but the server may have received the request.
     #[error("{peer}: {reason}")]
     NoResponse { peer: String, reason: String },

@@ -16,11 +16,12 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::client::{CONNECT_TIMEOUT, format_error_chain};
+use crate::insecure_hosts::request_has_credentials;
 use crate::progress_body::ProgressBody;
 use crate::proxy::{Connector, ProxyRules};
 use crate::public_certificate::CLUSTER_CLIENT_PROTOCOL;
 use crate::tls::{external_client, external_client_with_additional, user_client};
-use crate::{CaBundle, EgressFilter, NetError, retry_after};
+use crate::{CaBundle, EgressFilter, NetError, TlsRequired, check_credential_url, retry_after};
 
 /// Connect timeout for external servers, which may have high latency.
 const EXTERNAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,11 +48,14 @@ pub enum TrustedCas {
 
 /// An HTTPS client. It trusts only one cluster's CAs, unless it was created for external servers. Only
 /// a client for external servers uses the proxy that the environment names.
+///
+/// A request that may contain a credential is sent over plain HTTP only if [`check_credential_url`] allows that.
 #[derive(Clone)]
 pub struct HttpsClient {
     inner: Client<HttpsConnector<Connector>, Either<Full<Bytes>, ProgressBody>>,
     proxies: ProxyRules,
     is_for_nodes: bool,
+    is_exempt_from_tls: bool,
 }
 
 /// An HTTP response with a fully buffered body.
@@ -208,13 +212,31 @@ impl HttpsClient {
             inner,
             proxies,
             is_for_nodes,
+            is_exempt_from_tls: false,
         }
     }
 
-    fn add_headers<B>(&self, request: &mut http::Request<B>) {
+    /// Lets this client send credentials over plain HTTP to any host. Use it only for a server that the operator has
+    /// exempted with another setting than `insecure_hosts`.
+    #[must_use]
+    pub fn exempt_from_tls(mut self) -> Self {
+        self.is_exempt_from_tls = true;
+        self
+    }
+
+    /// Checks that the request exposes no credential, and adds the common headers.
+    fn prepare<B>(&self, request: &mut http::Request<B>) -> Result<(), TlsRequired> {
+        // A body can contain a credential, and so can the path of a webhook.
+        let has_credentials = !request.method().is_safe() || request_has_credentials(request);
+        let needs_protection = has_credentials && !self.is_exempt_from_tls;
+        if needs_protection {
+            check_credential_url(request.uri())?;
+        }
+        self.proxies.check_credentials(request.uri(), needs_protection)?;
         self.proxies.authorize(request);
         let user_agent = request.headers_mut().entry(header::USER_AGENT);
         user_agent.or_insert(HeaderValue::from_static(USER_AGENT));
+        Ok(())
     }
 
     /// Names the server in errors. The URL of an external server may contain credentials.
@@ -283,7 +305,7 @@ impl HttpsClient {
         deadline: Duration,
     ) -> Result<http::Response<hyper::body::Incoming>, NetError> {
         let peer = self.peer_name(request.uri());
-        self.add_headers(&mut request);
+        self.prepare(&mut request)?;
         let reason = match tokio::time::timeout(deadline, self.inner.request(request.map(Either::Left))).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) if error.is_connect() => return Err(NetError::from_connect_error(peer, &error)),
@@ -299,7 +321,7 @@ impl HttpsClient {
         mut request: http::Request<Bytes>,
         timeout: Duration,
     ) -> Result<http::Response<hyper::body::Incoming>, String> {
-        self.add_headers(&mut request);
+        self.prepare(&mut request).map_err(|error| error.to_string())?;
         let progress = Arc::new(Notify::new());
         let request = request.map(|remaining| ProgressBody {
             remaining,
@@ -324,7 +346,7 @@ impl HttpsClient {
         deadline: Duration,
     ) -> Result<BufferedResponse, NetError> {
         let peer = self.peer_name(request.uri());
-        self.add_headers(&mut request);
+        self.prepare(&mut request)?;
         let failed = |reason: String| NetError::Connect {
             peer: peer.clone(),
             reason,

@@ -26,6 +26,7 @@ mod first_byte_timeout;
 mod http_failure;
 mod https_client;
 mod identity;
+mod insecure_hosts;
 mod join_token;
 mod key;
 mod manager_client;
@@ -59,6 +60,9 @@ pub use error::NetError;
 pub use http_failure::{HttpFailure, retry_after, short_reason};
 pub use https_client::{BufferedResponse, HttpsClient, TrustedCas};
 pub use identity::{NodeIdentity, PeerIdentity, new_key_and_request};
+pub use insecure_hosts::{
+    TlsRequired, check_credential_url, check_insecure_host, insecure_hosts, set_insecure_hosts, url_has_credentials,
+};
 pub use join_token::{JoinSecret, sha256_hex};
 pub use key::ClusterKey;
 pub use manager_client::{ApiAccess, FailoverOptions, ManagerClient, ManagerError, ManagerRequest};

@@ -16,9 +16,10 @@ use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 
 use crate::client::format_error_chain;
+use crate::insecure_hosts::request_has_credentials;
 use crate::proxy::{Connector, ProxyRules};
 use crate::tls::{probe_client, unverified_client};
-use crate::{BufferedResponse, CaBundle, EgressFilter, NetError};
+use crate::{BufferedResponse, CaBundle, EgressFilter, NetError, check_credential_url, check_insecure_host};
 
 /// Maximum size of a response body that is read. Only the status determines the result of a check.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
@@ -71,7 +72,7 @@ impl ProbeClient {
     /// limit.
     ///
     /// # Errors
-    /// Fails if no response arrives within the timeout.
+    /// Fails if the request would expose a credential, or if no response arrives within the timeout.
     pub async fn send(
         &self,
         mut request: http::Request<Bytes>,
@@ -89,6 +90,13 @@ impl ProbeClient {
             timeout: None,
             is_for_nodes: false,
         };
+        let has_credentials = request_has_credentials(&request);
+        if has_credentials && tls.skip_verify {
+            check_insecure_host(request.uri().host().unwrap_or_default())?;
+        } else if has_credentials {
+            check_credential_url(request.uri())?;
+        }
+        http.proxies.check_credentials(request.uri(), has_credentials)?;
         http.proxies.authorize(&mut request);
         let config = if tls.skip_verify {
             (*self.skip_verify_config).clone()

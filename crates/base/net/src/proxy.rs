@@ -19,7 +19,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tower::Service;
 
-use crate::EgressFilter;
+use crate::{EgressFilter, TlsRequired, check_credential_url};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -61,6 +61,19 @@ impl ProxyRules {
             None => url.host() == Some("localhost"),
         };
         self.0.intercept(url).filter(|_| !is_unreachable_for_proxy)
+    }
+
+    /// Checks that the proxy for a URL may receive what is sent to it in clear text: its own password, and a plain
+    /// request that `has_credentials`.
+    pub(crate) fn check_credentials(&self, url: &Uri, has_credentials: bool) -> Result<(), TlsRequired> {
+        let Some(proxy) = self.proxy_for(url) else {
+            return Ok(());
+        };
+        let is_plain = url.scheme() == Some(&Scheme::HTTP);
+        if proxy.basic_auth().is_some() || (is_plain && has_credentials) {
+            return check_credential_url(proxy.uri());
+        }
+        Ok(())
     }
 
     /// Adds the proxy's credentials to a plain HTTP request. A tunnel sends them when it is opened.
@@ -242,6 +255,21 @@ mod tests {
             let head = received_by_proxy(url).await;
             assert!(head.starts_with(first_line), "{head}");
             assert!(head.contains("Basic dXNlcjpzZWNyZXQ="), "{head}");
+        }
+    }
+
+    #[test]
+    fn a_proxy_on_another_host_receives_no_credential_in_clear_text() {
+        for (proxy, url, has_credentials, is_allowed) in [
+            ("http://proxy.test", "https://a.test/", true, true),
+            ("http://proxy.test", "http://a.test/", false, true),
+            ("http://proxy.test", "http://127.0.0.2/", true, false),
+            ("http://user:secret@proxy.test", "https://a.test/", false, false),
+            ("http://user:secret@proxy.test", "http://localhost/", true, true),
+            ("http://user:secret@localhost:3128", "https://a.test/", true, true),
+        ] {
+            let checked = ProxyRules::new(proxy, proxy, "").check_credentials(&url.parse().unwrap(), has_credentials);
+            assert_eq!(checked.is_ok(), is_allowed, "{proxy} {url}");
         }
     }
 

@@ -82,6 +82,7 @@ impl Agent {
             RESTART_OPERATION => Some(ExitReason::Restart),
             _ => None,
         };
+        conclave_net::set_insecure_hosts(&call.context.insecure_hosts());
         self.package_source.register_task(&call);
         let cancel = Arc::new(shutdown.child());
         let stop = cancel.signal();

@@ -156,6 +156,13 @@ pub enum ContextError {
 }
 
 impl OperationContext {
+    /// Returns the value that the setting `insecure_hosts` had when the operation was sent.
+    pub fn insecure_hosts(&self) -> Vec<String> {
+        let hosts = self.fields.get("insecure_hosts").and_then(Value::as_array);
+        let names = hosts.into_iter().flatten().filter_map(Value::as_str);
+        names.map(str::to_owned).collect()
+    }
+
     /// Returns whether the operation belongs to an uninstall, which no quota may block.
     pub fn is_uninstall(&self) -> bool {
         self.fields

@@ -27,6 +27,8 @@ const EXIT_NON_RECOVERABLE: i32 = 3;
 struct FetchRequest {
     url: SecretUrl,
     certificates: Option<String>,
+    #[serde(default)]
+    insecure_hosts: Vec<String>,
 }
 
 /// Returns whether a script path is an HTTP or HTTPS URL.
@@ -40,13 +42,18 @@ pub(crate) async fn fetch(
     environment: BTreeMap<String, String>,
     url: &str,
     certificates: Option<String>,
+    insecure_hosts: Vec<String>,
 ) -> Result<Vec<u8>, OperationError> {
     let url = SecretUrl::from(url);
     let redacted_url = url.origin_and_path();
     let failed = |reason: &dyn std::fmt::Display| {
         OperationError::recoverable(format!("failed to download the script at {redacted_url}: {reason}"))
     };
-    let request = FetchRequest { url, certificates };
+    let request = FetchRequest {
+        url,
+        certificates,
+        insecure_hosts,
+    };
     let request = serde_json::to_vec(&request).map_err(|error| failed(&error))?;
     let mut program = Program::helper(NAME);
     program.environment = environment;
@@ -88,6 +95,7 @@ async fn download_to_stdout() -> Result<(), DownloadError> {
         .await
         .map_err(DownloadError::Disk)?;
     let request: FetchRequest = serde_json::from_slice(&request).map_err(|error| DownloadError::Disk(error.into()))?;
+    conclave_net::set_insecure_hosts(&request.insecure_hosts);
     let trusted = request.certificates.map_or(TrustedCas::System, TrustedCas::Only);
     let client = HttpsClient::with_egress_filter(EgressFilter::default(), &trusted);
     let client = client.map_err(|error| DownloadError::Connection(error.to_string()))?;

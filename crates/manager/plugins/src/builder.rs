@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use conclave_archive::{Limits, unpack};
 use conclave_operations::{ErrorKind, OperationError, Sandboxes};
-use conclave_runtime::account::Account;
 use conclave_runtime::run_blocking;
 use conclave_types::Wagon;
 use serde::Deserialize;
@@ -104,6 +103,18 @@ pub(crate) async fn describe(python: &Path, runner: &ProgramRunner) -> Result<Ba
     })
 }
 
+/// pip insists on TLS only for indexes, and would send the credentials of an archive's URL in clear text.
+fn check_source_url(url: &str) -> Result<(), OperationError> {
+    if url.starts_with("https://") || !conclave_net::url_has_credentials(url) {
+        return Ok(());
+    }
+    let parsed = url
+        .parse()
+        .map_err(|_| non_recoverable("the plugin's source is not a valid URL"))?;
+    let checked = conclave_net::check_credential_url(&parsed);
+    checked.map_err(|error| non_recoverable(format!("failed to download the plugin's source: {error}")))
+}
+
 /// Builds one environment.
 pub(crate) struct EnvironmentBuilder<'a> {
     draft: &'a Draft,
@@ -119,11 +130,12 @@ impl<'a> EnvironmentBuilder<'a> {
     pub(crate) async fn create(
         draft: &'a Draft,
         sandboxes: &Sandboxes,
-        account: &Account,
+        tenant: &str,
         interpreter: &'a Interpreter,
         base: Option<&BaseEnvironment>,
         runs_tenant_code: bool,
     ) -> Result<Self, OperationError> {
+        let account = sandboxes.accounts().load(tenant).await.map_err(recoverable)?;
         let home = draft.work.join("home");
         create_dir_with_mode(&home, 0o700).map_err(recoverable)?;
         share(&draft.work, account.ids().map(|(_, group)| group)).map_err(recoverable)?;
@@ -132,7 +144,7 @@ impl<'a> EnvironmentBuilder<'a> {
             account.chown(dir).map_err(recoverable)?;
         }
         let runner = ProgramRunner {
-            sandbox: sandboxes.sandbox(account, writable, Vec::new()).map_err(recoverable)?,
+            sandbox: sandboxes.sandbox(tenant, writable, Vec::new()).map_err(recoverable)?,
             home_dir: home,
             shares_proxy_credentials: !runs_tenant_code || !sandboxes.accounts().are_separate(),
         };
@@ -248,6 +260,7 @@ impl<'a> EnvironmentBuilder<'a> {
         let mut arguments = source.arguments.clone();
         let dir = match &source.code {
             SourceLocation::Url(url) => {
+                check_source_url(url)?;
                 arguments.push(url.clone());
                 None
             }

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use conclave_model::{
     List, New, PutWebhook, Time, Webhook, WebhookDelivery, WebhookEvent, WebhookEventType, WebhookName, summarize_error,
 };
-use conclave_net::{HttpsClient, TrustedCas, WebhookFailure, WebhookMessage, WebhookReceiver};
+use conclave_net::{HttpsClient, TrustedCas, WebhookFailure, WebhookMessage, WebhookReceiver, check_credential_url};
 use conclave_runtime::clock;
 use conclave_store::{EncryptedValueKind, NewWebhook, StoreError, StoredWebhook};
 use conclave_types::{Credential, SecretUrl, WebhookFormat};
@@ -90,6 +90,7 @@ impl Session {
                 "url: a user name is not supported; use `authorization`",
             ));
         }
+        check_credential_url(receiver.url()).map_err(|error| Error::bad_request(format!("url: {error}")))?;
         let place = location(EncryptedValueKind::WebhookReceiver, tenant.name(), &name);
         let new = NewWebhook {
             tenant,

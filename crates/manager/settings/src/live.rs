@@ -93,6 +93,7 @@ impl LiveSettings {
             let digest = self.cluster_key.derive(&format!("configuration/{key}={value}"));
             digests.insert(key, digest.chars().take(DIGEST_LENGTH).collect());
         }
+        conclave_net::set_insecure_hosts(&config.insecure_hosts);
         let is_changed = **self.config.borrow() != config;
         if is_changed {
             self.config.send_replace(Arc::new(config));

@@ -20,6 +20,24 @@ pub(crate) fn connection_options(section: &ExternalDatabaseSection) -> ExternalO
     }
 }
 
+/// Checks that a manager with this configuration would send its password to the external database. An unreachable
+/// server passes, because the status reports it, and a restart or another setting may be its remedy.
+///
+/// # Errors
+/// The message names the settings that let the manager connect.
+pub async fn check_database_tls(config: &NodeConfig) -> Result<()> {
+    let Some(section) = &config.external_database else {
+        return Ok(());
+    };
+    let options = connection_options(section);
+    match options.check_tls().await {
+        Err(error) if error.is_insecure() => {
+            Err(error).with_context(|| format!("the nodes would lose the external database at {}", options.address()))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Returns the path of the file that keeps a node with an external database from starting during its restore.
 pub fn unfinished_restore_file(config: &NodeConfig) -> PathBuf {
     config.data_dir.join("postgres/restore-unfinished")

@@ -82,6 +82,12 @@ fn describe(servers: usize, errors: &[LdapError]) -> Option<Problem> {
         let cause = "the LDAP server rejects the search account, so its users cannot log in";
         return Some((CauseCode::LdapAccountRejected, cause.into()));
     }
-    let cause = "no LDAP server responds, so its users cannot log in";
+    let needs_tls = errors.iter().any(|error| matches!(error, LdapError::StartTls { .. }));
+    let cause = if needs_tls {
+        "no LDAP server responds with verified TLS, so its users cannot log in; a server without TLS needs an entry in \
+         the setting insecure_hosts"
+    } else {
+        "no LDAP server responds, so its users cannot log in"
+    };
     Some((CauseCode::LdapUnavailable, cause.into()))
 }

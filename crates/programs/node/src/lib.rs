@@ -66,7 +66,7 @@ pub use backup::{
 pub use conclave_services::isolated_jobs;
 pub use conclave_workdirs::Salvage;
 pub use data_dir::{DataDirectoryLock, check_data_dir_access, check_known_address, check_name, running_manager};
-pub use external_database::{ExternalConnection, unfinished_restore_file};
+pub use external_database::{ExternalConnection, check_database_tls, unfinished_restore_file};
 pub use lifecycle::{ExitReason, run, run_embedded};
 pub use log_bundles::support_bundle;
 pub use operations::{init_logging, local_deployments, quarantined_directories, run_worker};

@@ -67,6 +67,7 @@ pub fn run(config: NodeConfig, config_file: &Path, program: &Path) -> Result<Exi
     let control_plane = RuntimeKind::ControlPlane.build_runtime()?;
     let runtimes = UserRuntimes::build()?;
     conclave_runtime::set_timeout_scale(config.timeout_scale);
+    conclave_net::set_insecure_hosts(&config.insecure_hosts);
     control_plane.block_on(async {
         // The handlers are installed first, so that a signal during startup does not leave PostgreSQL running.
         let mut signals = Signals::listen()?;

@@ -46,6 +46,27 @@ async fn connector_rereads_the_password_and_requires_utf8() {
     assert!(options.connect().await.is_err());
 }
 
+#[tokio::test]
+async fn a_server_on_another_host_needs_verified_tls_or_an_exception() {
+    conclave_net::install_crypto_provider();
+    let dir = tempfile::tempdir().unwrap();
+    let postgres = TestPostgres::start().await;
+    let mut options = options(dir.path(), postgres.port, None);
+    // Linux connects this address to loopback, but it is not exempt from TLS.
+    options.host = "0.0.0.0".into();
+    expect_outcome(&options, "does not support TLS, so the password was not sent").await;
+    conclave_net::set_insecure_hosts(&[options.host.clone()]);
+    expect_outcome(&options, ACCEPTED).await;
+
+    conclave_net::set_insecure_hosts(&[]);
+    let ca_file = enable_tls(&postgres, dir.path()).await;
+    expect_outcome(&options, "UnknownIssuer").await;
+    assert!(options.check_tls().await.unwrap_err().is_insecure());
+    options.ca_file = Some(ca_file);
+    options.certificate_name = Some("127.0.0.1".into());
+    expect_outcome(&options, ACCEPTED).await;
+}
+
 fn openssl(dir: &Path, arguments: &str) {
     let output = Command::new("openssl")
         .args(arguments.split_whitespace())

@@ -43,6 +43,15 @@ pub enum LdapError {
     /// The server is unreachable or rejected the request.
     #[error("LDAP server error: {0}")]
     Server(#[from] ldap3::LdapError),
+    /// An `ldap://` server that is not exempt from TLS is unreachable, or has no TLS that can be verified.
+    #[error(
+        "failed to connect to the LDAP server with StartTLS: {source}. If the server has a private CA, set \
+         ldap_ca_cert; if it has no TLS, an operator can add {host} to the setting insecure_hosts"
+    )]
+    StartTls {
+        host: String,
+        source: Box<ldap3::LdapError>,
+    },
     /// The server timed out or closed the connection.
     #[error("the LDAP server is not responding")]
     NoResponse,

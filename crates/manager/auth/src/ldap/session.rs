@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_net::{TlsRequired, check_insecure_host};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use ldap3::{LdapConnAsync, LdapConnSettings, Scope, SearchEntry, ldap_escape};
@@ -42,14 +43,31 @@ pub(super) struct NamedEntry {
     pub(super) entry: SearchEntry,
 }
 
+/// Checks whether passwords may be sent to a server without StartTLS.
+fn check_plain_url(url: &str) -> Result<(), TlsRequired> {
+    let url = url.parse::<http::Uri>().unwrap_or_default();
+    if url.scheme_str() == Some("ldaps") {
+        return Ok(());
+    }
+    check_insecure_host(url.host().unwrap_or_default())
+}
+
 impl<'s> Session<'s> {
     pub(super) async fn open(settings: &'s LdapSettings, url: &str, needs_starttls: bool) -> Result<Self, LdapError> {
         let tls = conclave_net::external_client(settings.ca_cert.as_ref().map(String::as_bytes));
         let tls = tls.map_err(|error| LdapError::Settings(format!("ldap_ca_cert: {error}")))?;
+        let required_tls = check_plain_url(url).err().filter(|_| !needs_starttls);
         let options = LdapConnSettings::new()
             .set_config(Arc::new(tls))
-            .set_starttls(needs_starttls);
-        let (connection, ldap) = LdapConnAsync::with_settings(options, url).boxed().await?;
+            .set_starttls(needs_starttls || required_tls.is_some());
+        let connected = LdapConnAsync::with_settings(options, url).boxed().await;
+        let (connection, ldap) = connected.map_err(|source| match required_tls {
+            Some(TlsRequired { host }) => LdapError::StartTls {
+                host,
+                source: Box::new(source),
+            },
+            None => LdapError::Server(source),
+        })?;
         Ok(Self {
             ldap,
             connection: connection.drive().boxed().fuse(),

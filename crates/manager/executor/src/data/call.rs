@@ -87,6 +87,11 @@ pub(super) fn call(
         "deployment_resource_tags": evaluated(&facts.resource_tags, &EvaluationContext::default(), cache)?,
         "runtime_only_evaluation": facts.runtime_only_evaluation,
     });
+    // The worker and the agents do not follow the cluster settings.
+    let insecure_hosts = conclave_net::insecure_hosts();
+    if !insecure_hosts.is_empty() {
+        fields["insecure_hosts"] = json!(insecure_hosts);
+    }
     if task.function.starts_with(COMPONENT_OPERATIONS) {
         fields["resource_config_for_child"] = with_references("resource_config", task, &context, cache)?;
     }

@@ -19,11 +19,13 @@ use tokio_util::sync::CancellationToken;
 use crate::api::ManagerApi;
 use crate::call::{OperationCall, OperationContext};
 use crate::ctx::{CtxModel, DeclaredOutcome};
+use crate::directories::DirectoryName;
 use crate::execution_environment::ExecutionEnvironment;
 use crate::external::ExternalAccess;
 use crate::fetch::{self, is_url};
 use crate::outcome::{ErrorKind, OperationError, Outcome};
 use crate::proxy::Proxy;
+use crate::sandbox::DEFAULT_TENANT;
 use crate::services::{OperationServices, Origin, ServiceError};
 use crate::session::Session;
 use crate::termination::is_machine_shutting_down;
@@ -110,7 +112,7 @@ impl ScriptRunner {
     pub(crate) async fn probe(&self) -> std::io::Result<()> {
         crate::check_scripts_can_run(self.inner.execution_environment.directories().root())?;
         let sandboxes = self.inner.execution_environment.sandboxes();
-        let sandbox = sandboxes.sandbox(sandboxes.accounts().default_account(), Vec::new(), Vec::new())?;
+        let sandbox = sandboxes.sandbox(DEFAULT_TENANT, Vec::new(), Vec::new())?;
         files::read(&sandbox, std::path::Path::new("/dev/null")).await.map(drop)
     }
 
@@ -146,10 +148,7 @@ impl Inner {
             .execution_environment
             .sandbox(&context)
             .map_err(|error| local_error(&error))?;
-        let account = self
-            .execution_environment
-            .account(&context)
-            .map_err(|error| local_error(&error))?;
+        let deployment = DirectoryName::of_deployment(&context);
         let mut call = call;
         call.context.fields = context::fields(&call, &Map::new(), &self.api.access().hosts(), self.api.access().port);
         let external = ExternalAccess {
@@ -197,7 +196,7 @@ impl Inner {
         };
         let timeout = context.timeout.map(Duration::from_secs_f64);
         let command = spec.command.clone();
-        let run_result = match self.spawner.spawn(&account, &spec, content.into()).await {
+        let run_result = match self.spawner.spawn(deployment.tenant(), &spec, content.into()).await {
             Ok(process) => Self::supervise(process, &command, &inputs, &*services, timeout, shutdown).await,
             Err(error) => {
                 let directory = spec.directory.display();
@@ -277,7 +276,7 @@ impl Inner {
             .environment(&call.context, &home, &BTreeMap::new());
         let certificates = call.inputs.get("ssl_cert_content").and_then(Value::as_str);
         let certificates = certificates.filter(|text| !text.is_empty()).map(str::to_owned);
-        fetch::fetch(&sandbox, environment, url, certificates).await
+        fetch::fetch(&sandbox, environment, url, certificates, call.context.insecure_hosts()).await
     }
 
     fn environment(

@@ -288,6 +288,7 @@ impl NodeArgs {
         let config = conclave_config::load(&self.config)?;
         // A command must not take a node on a slow network for a stopped one.
         conclave_runtime::set_timeout_scale(config.timeout_scale);
+        conclave_net::set_insecure_hosts(&config.insecure_hosts);
         Ok(config)
     }
 

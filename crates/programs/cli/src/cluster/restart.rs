@@ -21,6 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool, workflow_timeout: Option<u64>) -> Result<()> {
     let (config, admin) = node.connect()?;
+    // The running managers may be of a version that does not need TLS.
+    let checked = conclave_node::check_database_tls(&config).await;
+    checked.context("no node was restarted")?;
     let mut interrupts = Interrupts::listen()?;
     let started = Instant::now();
     let status = fetch_status(&config).await?;

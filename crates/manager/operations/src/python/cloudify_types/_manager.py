@@ -1,6 +1,7 @@
 """Settings of the current operation, and requests to the manager that holds the other deployment."""
 
 import functools
+import ipaddress
 from typing import Any, Callable, Dict, List, Optional
 
 from cloudify import ctx
@@ -72,13 +73,36 @@ def labels_of(config: Json) -> List[Json]:
     return list(labels)
 
 
+def _is_exempt_from_tls(host: str) -> bool:
+    """Decides as `conclave_net::check_insecure_host` does."""
+    name = host.strip("[]").lower()
+    try:
+        address = ipaddress.ip_address(name)
+    except ValueError:
+        return name == "localhost" or name in ctx._context.get("insecure_hosts", [])
+    return address.is_loopback or str(address) in ctx._context.get("insecure_hosts", [])
+
+
+def _connect(config: Json) -> CloudifyClient:
+    """Returns a client for another manager, unless it would expose the credentials. The default protocol is HTTP."""
+    if config.get("protocol") != "https" or config.get("trust_all"):
+        hosts = config.get("host") or "localhost"
+        for host in [hosts] if isinstance(hosts, str) else hosts:
+            if not _is_exempt_from_tls(host):
+                raise NonRecoverableError(
+                    f"client: refused to send a credential to {host} without verified TLS: set `protocol: https` "
+                    f"without `trust_all`, or have an operator add {host} to the setting insecure_hosts"
+                )
+    return CloudifyClient(**config)
+
+
 class Manager:
     """This manager, or the one that the property `client` names."""
 
     def __init__(self, config: Optional[Json]) -> None:
         self.config = config or {}
         self.local = get_rest_client()
-        self.client = CloudifyClient(**self.config) if self.config else self.local
+        self.client = _connect(self.config) if self.config else self.local
 
     def is_external(self) -> bool:
         if not self.config:

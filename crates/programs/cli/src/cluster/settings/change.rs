@@ -189,6 +189,11 @@ impl<'a> Change<'a> {
             );
         }
         virtual_ip::check_change(&self.config, &after, &self.state)?;
+        // The checks below must connect as the nodes will.
+        conclave_net::set_insecure_hosts(&after.insecure_hosts);
+        if self.changes_any(|key| key == "insecure_hosts") {
+            conclave_node::check_database_tls(&after).await?;
+        }
         if self.changes_any(|key| is_target_access(key) || key == "backup.passphrase_file") {
             self.check_target(&after).await?;
         }

@@ -95,6 +95,7 @@ impl Setup {
         self.check_environment()?;
         let planned = config_file::plan(&self.command)?;
         conclave_runtime::set_timeout_scale(planned.config.timeout_scale);
+        conclave_net::set_insecure_hosts(&planned.config.insecure_hosts);
         let identity = conclave_node::check_config(&planned.config)?;
         match &identity {
             Some(identity) => self.check_member(&planned.config, identity)?,
