@@ -76,7 +76,10 @@ pub struct Metrics {
     pub(crate) awaited_rollups_loaded: Notify,
     /// Tells the writer that InfluxDB has received copied points, which the rollups lack.
     pub(crate) are_rollups_stale: AtomicBool,
+    /// Whether the copy of the whole history is due. Filling a gap does not count.
     pub(crate) is_copying_history: AtomicBool,
+    /// The start of the gaps that the scraper has found and the history copy has not recorded yet, in milliseconds.
+    pub(crate) new_gap: watch::Sender<Option<i64>>,
     /// Number of loaded rollups. The control-plane threads read this for the health report instead of taking the lock.
     pub(crate) rollup_count: AtomicU64,
     /// Number of queries served from rollups.
@@ -113,6 +116,7 @@ impl Metrics {
             awaited_rollups_loaded: Notify::new(),
             are_rollups_stale: AtomicBool::new(false),
             is_copying_history: AtomicBool::new(false),
+            new_gap: watch::Sender::default(),
             rollup_count: AtomicU64::new(0),
             rollup_hits: AtomicU64::new(0),
             stored: AtomicU64::new(0),

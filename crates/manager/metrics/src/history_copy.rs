@@ -1,7 +1,8 @@
-//! Copies the earlier metrics from the other nodes into a new InfluxDB (docs/applications/metrics.md#new-nodes).
+//! Copies the metrics that this node lacks from the other nodes (docs/applications/metrics.md#copying-the-history).
 //!
-//! A progress file exists from before InfluxDB's first start until the end of the copy. Any step can be
-//! repeated, because a point that is written twice is stored once.
+//! A new InfluxDB gets the whole history. Its progress file exists from before InfluxDB's first start until the end of
+//! the copy. A node that was down copies only that gap, with a second progress file, which only this job writes. Any
+//! step can be repeated, because a point that is written twice is stored once.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -34,6 +35,8 @@ const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(90);
 const _: () = assert!(READ_TIMEOUT.as_secs() > 2 * crate::server::QUERY_TIMEOUT_SECONDS);
 const ROUND_ALLOWANCE: Duration = Duration::from_secs(300);
+/// The copy of a gap starts this much earlier, because points arrive and are written some time after their timestamp.
+const GAP_MARGIN_MILLISECONDS: i64 = 60_000;
 const MEASUREMENTS_PER_BATCH: usize = 40;
 
 impl CopyProgress {
@@ -57,6 +60,29 @@ impl CopyProgress {
 impl Metrics {
     pub(crate) fn history_progress_file(&self) -> PathBuf {
         self.options.dir.with_extension("history.json")
+    }
+
+    /// Returns the progress file of a gap, or else that of the whole history.
+    fn progress_file(&self, gap: Option<i64>) -> PathBuf {
+        match gap {
+            Some(_) => self.options.dir.with_extension("gap.json"),
+            None => self.history_progress_file(),
+        }
+    }
+
+    /// Makes a copy of the points from `since` until now due.
+    pub(crate) fn report_gap(&self, since: i64) {
+        self.new_gap
+            .send_modify(|gap| *gap = Some(gap.map_or(since, |earlier| earlier.min(since))));
+    }
+
+    /// Returns the time of the last scrape before `time` that InfluxDB has kept.
+    async fn last_scrape_before(&self, time: i64) -> Result<Option<i64>, MetricsError> {
+        let database = self.influx.ensure_database(MANAGERS_KEY).await?;
+        let query = format!("SELECT last(value) FROM up WHERE time < {time}ms");
+        let found = self.influx.admin_rows::<(i64, f64)>(&database, &query).await?;
+        let mut rows = found.into_iter().flat_map(|series| series.values);
+        Ok(rows.next().map(|(time, _)| time))
     }
 
     /// Makes the copy due if InfluxDB has no catalog yet, or if an earlier copy is unfinished.
@@ -84,6 +110,9 @@ impl Metrics {
         let copy = HistoryCopy {
             metrics: Arc::clone(self),
             server_state: self.influx.state.subscribe(),
+            new_gap: self.new_gap.subscribe(),
+            started_at: Some(clock::now().as_millisecond()),
+            gap: None,
             transfer: None,
             started_transfers: 0,
         };
@@ -99,7 +128,7 @@ impl Metrics {
     }
 
     async fn store_history_progress(&self, progress: &CopyProgress) -> Result<(), RoundError> {
-        let file = self.history_progress_file();
+        let file = self.progress_file(progress.since);
         let progress = progress.clone();
         Ok(tokio::task::spawn_blocking(move || progress.store(&file)).await??)
     }
@@ -138,6 +167,11 @@ impl Metrics {
 struct HistoryCopy {
     metrics: Arc<Metrics>,
     server_state: watch::Receiver<ServerState>,
+    new_gap: watch::Receiver<Option<i64>>,
+    /// The time at which the manager started, until the gap before it is recorded.
+    started_at: Option<i64>,
+    /// The start of the recorded gap, until it is filled.
+    gap: Option<i64>,
     /// A failure discards the transfer, so that the next round chooses a source again.
     transfer: Option<Transfer>,
     /// This count rotates the sources, so that one that keeps failing does not block the others.
@@ -148,9 +182,12 @@ impl Work for HistoryCopy {
     async fn round(&mut self) -> RoundResult {
         // A server that has restarted may have a new directory.
         let has_restarted = self.server_state.has_changed()?;
-        let transfer = self.transfer.take().filter(|_| !has_restarted);
+        let mut transfer = self.transfer.take().filter(|_| !has_restarted);
         let is_running = *self.server_state.borrow_and_update() == ServerState::Running;
-        if !self.metrics.is_copying_history.load(Relaxed) {
+        if is_running && self.record_gaps().await? {
+            transfer = None;
+        }
+        if !self.is_copy_due() {
             return Ok(Round::Done);
         }
         // A stopped server and a full disk have their own causes in the status.
@@ -169,17 +206,53 @@ impl Work for HistoryCopy {
     }
 
     async fn wake(&mut self) {
-        job::changed(&mut self.server_state).await;
+        tokio::select! {
+            () = job::changed(&mut self.server_state) => {}
+            () = job::changed(&mut self.new_gap) => {}
+        }
         self.transfer = None;
     }
 
     fn next_delay(&self) -> Option<Duration> {
-        let is_waiting = self.transfer.is_none() && self.metrics.is_copying_history.load(Relaxed);
+        let is_waiting = self.transfer.is_none() && self.is_copy_due();
         is_waiting.then_some(RETRY_DELAY)
     }
 }
 
 impl HistoryCopy {
+    fn is_copy_due(&self) -> bool {
+        self.gap.is_some() || self.metrics.is_copying_history.load(Relaxed)
+    }
+
+    /// Adds the new gaps to the progress file. Returns whether there were any.
+    async fn record_gaps(&mut self) -> Result<bool, RoundError> {
+        let metrics = Arc::clone(&self.metrics);
+        if let Some(started_at) = self.started_at {
+            if let Some(last_scrape) = metrics.last_scrape_before(started_at).await? {
+                metrics.report_gap(last_scrape);
+            }
+            self.started_at = None;
+        }
+        let Some(since) = *self.new_gap.borrow_and_update() else {
+            return Ok(false);
+        };
+        // A full disk has its own cause in the status, and the scraper reports the end of that time as a gap.
+        if !metrics.has_free_space().await {
+            return Ok(false);
+        }
+        let file = metrics.progress_file(Some(since));
+        let mut progress = tokio::task::spawn_blocking(move || CopyProgress::load(&file)).await??;
+        progress.add_gap(since - GAP_MARGIN_MILLISECONDS);
+        metrics.store_history_progress(&progress).await?;
+        self.gap = progress.since;
+        // The recorded gap has no end yet, so it includes any that was reported meanwhile.
+        metrics.new_gap.send_if_modified(|gap| {
+            *gap = None;
+            false
+        });
+        Ok(true)
+    }
+
     async fn start_transfer(&mut self) -> RoundResult {
         let metrics = Arc::clone(&self.metrics);
         let identity = &metrics.options.identity;
@@ -189,10 +262,12 @@ impl HistoryCopy {
             return Ok(Round::NotDue);
         };
         others.remove(own_index);
+        // The whole history comes first, because the removal of other nodes waits for it.
+        let gap = self.gap.filter(|_| !metrics.is_copying_history.load(Relaxed));
         if others.is_empty() {
-            return self.finish().await;
+            return self.finish(gap).await;
         }
-        let progress = self.load_progress().await?;
+        let progress = self.load_progress(gap).await?;
 
         let client = HttpsClient::trusting(&identity.ca_bundle)?;
         let mut inventories = Vec::new();
@@ -202,7 +277,7 @@ impl HistoryCopy {
                 .await;
             // The status reports a node that is down.
             if let Err(error) = &inventory {
-                tracing::info!(%error, node = %node.name, "failed to list a node's metric history");
+                tracing::debug!(%error, node = %node.name, "failed to list a node's metric history");
             }
             inventories.push(inventory.ok());
         }
@@ -214,17 +289,21 @@ impl HistoryCopy {
                 sources.push((node, shards));
             }
         }
+        // The node that has not responded may be the only one that was running during the gap.
+        if sources.is_empty() && gap.is_some() && inventories.iter().any(Option::is_none) {
+            return Ok(Round::Done);
+        }
         if sources.is_empty() && must_wait(&inventories) {
             return Ok(Round::NotDue);
         }
         if sources.is_empty() {
-            return self.finish().await;
+            return self.finish(gap).await;
         }
         let (source, mut shards) = sources.swap_remove(self.started_transfers % sources.len());
         self.started_transfers += 1;
         // The last shard is copied first: hosts precede managers, and new days precede old ones.
         shards.sort_by_key(|shard| (metrics.origin_of(&shard.range) == PointOrigin::Hosts, shard.range.start));
-        tracing::info!(source = %source.name, shards = shards.len(), "copying the metric history");
+        tracing::info!(source = %source.name, shards = shards.len(), since = gap, "copying the metric history");
         self.transfer = Some(Transfer {
             client,
             source,
@@ -236,9 +315,10 @@ impl HistoryCopy {
     }
 
     /// Reads the progress. The first call fixes the time at which the copied history ends.
-    async fn load_progress(&self) -> Result<CopyProgress, RoundError> {
-        let file = self.metrics.history_progress_file();
+    async fn load_progress(&self, gap: Option<i64>) -> Result<CopyProgress, RoundError> {
+        let file = self.metrics.progress_file(gap);
         let mut progress = tokio::task::spawn_blocking(move || CopyProgress::load(&file)).await??;
+        progress.since = gap;
         if progress.until.is_none() {
             tokio::time::sleep(SUBSCRIPTION_TIME).await;
             progress.until = Some(clock::now().as_millisecond());
@@ -247,12 +327,18 @@ impl HistoryCopy {
         Ok(progress)
     }
 
-    async fn finish(&self) -> RoundResult {
-        match tokio::fs::remove_file(self.metrics.history_progress_file()).await {
+    async fn finish(&mut self, gap: Option<i64>) -> RoundResult {
+        match tokio::fs::remove_file(self.metrics.progress_file(gap)).await {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
-            _ => self.metrics.is_copying_history.store(false, Relaxed),
+            _ => {}
         }
-        tracing::info!("the metric history is complete");
+        if gap.is_some() {
+            self.gap = None;
+            tracing::info!("the gap in the metric history is filled");
+        } else {
+            self.metrics.is_copying_history.store(false, Relaxed);
+            tracing::info!("the metric history is complete");
+        }
         Ok(Round::Done)
     }
 }

@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::scrape::SCRAPE_INTERVAL;
 
-/// The greatest difference between the times that two nodes give to one sample.
-const TOLERANCE_MILLISECONDS: i64 = SCRAPE_INTERVAL.as_millis() as i64;
+const INTERVAL_MILLISECONDS: i64 = SCRAPE_INTERVAL.as_millis() as i64;
 
 /// The origin of a database's points, which determines how a sample is recognized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,6 +16,17 @@ pub(crate) enum PointOrigin {
     Hosts,
     /// Each node reads its own values.
     Managers,
+}
+
+impl PointOrigin {
+    /// Returns the greatest difference between the times that two nodes give to one sample, in milliseconds.
+    fn tolerance(self) -> i64 {
+        match self {
+            Self::Hosts => INTERVAL_MILLISECONDS,
+            // A whole interval would let the samples before and after an outage hide the first and last one in it.
+            Self::Managers => INTERVAL_MILLISECONDS * 6 / 10,
+        }
+    }
 }
 
 /// Returns the series, the value and the time of a line.
@@ -36,8 +46,8 @@ pub(crate) fn missing_lines(offered: &str, stored: &str, origin: PointOrigin) ->
         let Some(points) = stored_series.get(series) else {
             return false;
         };
-        let earliest = time.saturating_sub(TOLERANCE_MILLISECONDS);
-        let latest = time.saturating_add(TOLERANCE_MILLISECONDS);
+        let earliest = time.saturating_sub(origin.tolerance());
+        let latest = time.saturating_add(origin.tolerance());
         let mut nearby = points.range(earliest..=latest);
         nearby.any(|(_, stored_value)| origin == PointOrigin::Managers || *stored_value == value)
     };
@@ -79,6 +89,14 @@ mod tests {
         let stored = lines("up,instance=a", (0..3).chain(8..10).map(own_sample));
         let missing = missing_lines(&offered, &stored, PointOrigin::Managers);
         assert_eq!(missing, lines("up,instance=a", (3..7).map(other_sample)));
+    }
+
+    #[test]
+    fn a_single_missed_sample_of_the_managers_is_copied() {
+        let offered = lines("up", [(1, 20), (0, 10_005), (1, 20_020)].into_iter());
+        let stored = lines("up", [(1, 30), (1, 20_001)].into_iter());
+        let missing = missing_lines(&offered, &stored, PointOrigin::Managers);
+        assert_eq!(missing, "up value=0 10005\n");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The messages and decisions with which a new node copies the metric history of the other nodes
-//! (docs/applications/metrics.md#new-nodes). This module does no I/O.
+//! The messages and decisions with which a node copies the metric history of the other nodes
+//! (docs/applications/metrics.md#copying-the-history). This module does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ pub(crate) const PASSWORD_PURPOSE: &str = "metric history";
 /// The maximum number of points in a response, which bounds the memory of both nodes.
 pub(crate) const MAX_BATCH_POINTS: u64 = 50_000;
 
-/// A request from a new node.
+/// A request from a node that lacks points.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum HistoryRequest {
     /// Lists the shards that the node has.
@@ -78,12 +78,22 @@ pub(crate) struct CopiedShard {
 /// The content of the progress file.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct CopyProgress {
+    /// The start of the gap that is being filled, in milliseconds. Without it, the whole history is copied.
+    #[serde(default)]
+    pub(crate) since: Option<i64>,
     /// The time in milliseconds from which this node has received all points itself.
     pub(crate) until: Option<i64>,
     pub(crate) copied: BTreeSet<CopiedShard>,
 }
 
 impl CopyProgress {
+    /// Extends the copy to a further gap, which has lasted from `since` until now.
+    pub(crate) fn add_gap(&mut self, since: i64) {
+        self.since = Some(self.since.map_or(since, |earlier| earlier.min(since)));
+        self.until = None;
+        self.copied.retain(|shard| shard.range.end <= since);
+    }
+
     /// Returns the shards that have yet to be copied from a node. Every node is a source, because any of them can have
     /// missed or lost points without knowing it.
     pub(crate) fn remaining_shards(&self, source: &str, inventory: &Inventory) -> Vec<CopiedShard> {
@@ -94,6 +104,7 @@ impl CopyProgress {
                 source: source.to_owned(),
                 is_source_complete: inventory.is_complete,
             };
+            shard.range.start = range.start.max(self.since.unwrap_or(i64::MIN));
             shard.range.end = range.end.min(self.until.unwrap_or(i64::MAX));
             if shard.range.start < shard.range.end && !self.copied.contains(&shard) {
                 remaining.push(shard);
@@ -153,6 +164,28 @@ mod tests {
         assert_eq!(progress.remaining_shards("a", &inventory(false, 3)), []);
         assert_eq!(progress.remaining_shards("a", &inventory(true, 3)).len(), 2);
         assert_eq!(progress.remaining_shards("b", &inventory(false, 3)).len(), 2);
+    }
+
+    #[test]
+    fn only_a_gap_is_copied_and_a_later_gap_extends_an_unfinished_one() {
+        let ranges = |progress: &CopyProgress| {
+            let shards = progress.remaining_shards("a", &inventory(true, 5));
+            Vec::from_iter(shards.into_iter().map(|shard| shard.range))
+        };
+        let mut progress = CopyProgress::default();
+        progress.add_gap(15);
+        progress.until = Some(25);
+        assert_eq!(ranges(&progress), [range(15, 20), range(20, 25)]);
+        let shards = progress.remaining_shards("a", &inventory(true, 5));
+        progress.copied.extend(shards);
+
+        progress.add_gap(24);
+        progress.until = Some(32);
+        assert_eq!(ranges(&progress), [range(20, 30), range(30, 32)]);
+        assert_eq!(
+            progress.remaining_shards("b", &inventory(true, 5))[0].range,
+            range(15, 20)
+        );
     }
 
     #[test]

@@ -11,6 +11,7 @@ mod damage;
 mod file_listing;
 mod firing;
 mod firing_queue;
+mod gap_detector;
 mod handle;
 mod heal_cache;
 mod heal_inputs;

@@ -2,20 +2,23 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use conclave_net::{HttpsClient, NetError};
 use conclave_operations::ApiAccess;
 use conclave_runtime::job::{Job, Round, RoundError, RoundResult, Work};
 use conclave_runtime::{Tasks, clock};
-use tokio::time::Instant;
 
+use crate::gap_detector::{GapDetector, Scrape};
 use crate::handle::lock;
 use crate::{Metrics, line_protocol};
 
 /// The key that the managers' own metrics use instead of a tenant key.
 pub(crate) const MANAGERS_KEY: &str = "managers";
 pub(crate) const SCRAPE_INTERVAL: Duration = Duration::from_secs(10);
+/// A round that starts this much before its time counts as punctual, because timers and the wall clock can differ.
+const MAX_EARLINESS_MILLISECONDS: i64 = 500;
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The type and help text of one of the managers' own metrics.
@@ -75,7 +78,8 @@ impl Metrics {
             metrics: Arc::clone(self),
             client: HttpsClient::trusting(&access.authorities),
             access,
-            round_started: Instant::now(),
+            next_round: 0,
+            gaps: None,
         };
         tasks.spawn_job(job, scraper);
     }
@@ -96,12 +100,27 @@ struct Scraper {
     metrics: Arc<Metrics>,
     client: Result<HttpsClient, NetError>,
     access: ApiAccess,
-    round_started: Instant,
+    /// The time of the next round in milliseconds.
+    next_round: i64,
+    /// It is absent until the first round.
+    gaps: Option<GapDetector>,
+}
+
+/// Returns the next multiple of the interval, so that all nodes sample at the same times and see the same events.
+fn next_round_after(started: i64) -> i64 {
+    let interval = SCRAPE_INTERVAL.as_millis() as i64;
+    ((started + MAX_EARLINESS_MILLISECONDS) / interval + 1) * interval
 }
 
 impl Work for Scraper {
     async fn round(&mut self) -> RoundResult {
-        self.round_started = Instant::now();
+        let started = clock::now().as_millisecond();
+        self.next_round = next_round_after(started);
+        let Some(gaps) = &mut self.gaps else {
+            // A sample between two rounds would hide the other nodes' last sample of this node's outage from the copy.
+            self.gaps = Some(GapDetector::new(started));
+            return Ok(Round::Done);
+        };
         let client = match &self.client {
             Ok(client) => client,
             Err(error) => {
@@ -112,7 +131,8 @@ impl Work for Scraper {
         let options = &self.metrics.options;
         let nodes = options.brokers.borrow().clone();
         let mut result = Ok(Round::Done);
-        for node in nodes {
+        let mut failed = 0;
+        for node in &nodes {
             let page = match fetch_page(client, self.access.url(&node.host, "/metrics")).await {
                 Ok(page) => format!("up 1\n{page}"),
                 Err(error) => {
@@ -120,16 +140,27 @@ impl Work for Scraper {
                     if node.name == options.identity.name {
                         result = Err(error);
                     }
+                    failed += 1;
                     "up 0".to_owned()
                 }
             };
             self.metrics.store_page(&node.name, &page).await;
         }
+        let scrape = Scrape {
+            time: started,
+            has_reached_majority: 2 * failed < nodes.len(),
+            dropped: self.metrics.dropped.load(Relaxed),
+        };
+        if let Some(since) = gaps.observe(&scrape) {
+            self.metrics.report_gap(since);
+        }
         result
     }
 
     fn next_delay(&self) -> Option<Duration> {
-        Some(SCRAPE_INTERVAL.saturating_sub(self.round_started.elapsed()))
+        let remaining = u64::try_from(self.next_round - clock::now().as_millisecond()).unwrap_or(0);
+        // The wall clock may have been set back.
+        Some(Duration::from_millis(remaining).min(2 * SCRAPE_INTERVAL))
     }
 }
 

@@ -1,4 +1,4 @@
-//! A new node receives the earlier metrics, and its console plots them (docs/applications/metrics.md).
+//! A node receives the metrics that it lacks, and its console plots them (docs/applications/metrics.md).
 
 use std::fmt::Write;
 use std::os::unix::fs::FileExt;
@@ -161,6 +161,49 @@ async fn a_new_node_fills_the_gaps_of_each_nodes_history_from_the_others() {
         let values = Vec::from_iter(rows.iter().map(|row| row[1].as_f64().unwrap()));
         assert_eq!(values, [1.0, 2.0, 3.0], "{database}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the tests of `history_protocol` and `gap_detector` cover the copied period"]
+async fn a_node_that_was_down_shows_the_same_past_as_the_others() {
+    let test = TestCluster::three().await;
+    for node in 1..=3 {
+        let progress_file = test.cluster.node(node).data_dir.join("influxdb.history.json");
+        let api = test.api(node);
+        let is_complete = || async {
+            let scrapes = query(&api, "_managers", "SELECT count(value) FROM up").await?;
+            (scrapes.is_array() && !progress_file.exists()).then_some(())
+        };
+        wait_for("a complete history", TIMEOUT, is_complete).await;
+    }
+    let now = || conclave_runtime::clock::now().as_second();
+    test.stop(3).await;
+    let stopped = now();
+    let outage = format!("SELECT value FROM up WHERE instance = 'node3' AND value = 0 AND time > {stopped}s");
+    let count_samples = async |node: u8, statement: &str| {
+        let series = query(&test.api(node), "_managers", statement).await?;
+        Some(series[0]["values"].as_array()?.len())
+    };
+    let has_outage = || async { count_samples(1, &outage).await.filter(|count| *count >= 2) };
+    let missed = wait_for("two samples of the outage", TIMEOUT, has_outage).await;
+    // The copy must not reach back further than the gap and its margin.
+    write_points(
+        &test,
+        1,
+        &format!("marker value=1 {}\nmarker value=2 {}", stopped - 3600, now()),
+    );
+
+    test.cluster.start(3).await.unwrap();
+    let is_logged = || async {
+        test.log(3)
+            .contains("the gap in the metric history is filled")
+            .then_some(())
+    };
+    wait_for("the end of the copy", TIMEOUT, is_logged).await;
+    let copied = count_samples(3, &outage).await;
+    assert!(copied >= Some(missed), "{copied:?} of {missed} samples");
+    let markers = query(&test.api(3), "_managers", "SELECT sum(value) FROM marker").await;
+    assert_eq!(markers.unwrap()[0]["values"][0][1].as_f64(), Some(2.0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
