@@ -1,8 +1,9 @@
 //! Derives cluster events by comparing states, so that every node reports the same events for the same state changes.
 //!
 //! This module does no I/O. Event numbers are local to this node and restart with its process.
+//!
+//! The events need no login, so they say nothing about Consul's catalog, which needs a token.
 
-use conclave_cluster_state::consul::SERF_HEALTH;
 use conclave_cluster_state::database::{ChangeKind, DatabaseState};
 use conclave_cluster_state::{ClusterState, NodeId, settings};
 use conclave_consensus::Leadership;
@@ -19,7 +20,7 @@ pub struct ClusterEvent {
     /// The time at which the responding node noticed the event.
     pub at: jiff::Timestamp,
     /// One of `leader`, `quorum`, `node_joined`, `node_removed`, `node_dead`, `node_alive`, `voters`, `rule_change`,
-    /// `rule`, `setting` and `check`.
+    /// `rule` and `setting`.
     pub kind: &'static str,
     /// The name of the node or setting that the event concerns, if any.
     pub subject: Option<String>,
@@ -102,7 +103,6 @@ pub(crate) fn state_events(old: &ClusterState, new: &ClusterState) -> Vec<Pendin
         let text = format!("the setting {key:?} was changed");
         events.push(PendingEvent::new("setting", Some(key), text, Value::Null));
     }
-    events.extend(check_events(old, new));
     events
 }
 
@@ -144,34 +144,6 @@ fn database_events(state: &ClusterState, old: &DatabaseState, new: &DatabaseStat
             config.quorum_members.len()
         );
         events.push(PendingEvent::new("rule", Some(&primary), text, json!(config)));
-    }
-    events
-}
-
-/// Returns events for checks whose status changed. `serfHealth` is skipped, because liveness events already cover it.
-fn check_events(old: &ClusterState, new: &ClusterState) -> Vec<PendingEvent> {
-    let mut events = Vec::new();
-    for change in old.consul().services().nodes().diff(new.consul().services().nodes()) {
-        let DiffItem::Update {
-            old: (_, before),
-            new: (_, after),
-        } = change
-        else {
-            continue;
-        };
-        for change in before.checks.diff(&after.checks) {
-            if let DiffItem::Update {
-                old: (_, old_check),
-                new: (id, new_check),
-            } = change
-                && old_check.status != new_check.status
-                && **id != *SERF_HEALTH
-            {
-                let text = format!("check {id:?} on {} is {}", after.name, new_check.status.as_str());
-                let details = json!({"check": id, "status": new_check.status, "service": new_check.service_id});
-                events.push(PendingEvent::new("check", Some(&after.name), text, details));
-            }
-        }
     }
     events
 }

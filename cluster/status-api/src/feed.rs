@@ -74,7 +74,7 @@ impl ClusterEventFeed {
         let publisher = EventPublisher {
             feed: self.clone(),
             consensus: consensus.clone(),
-            state: consensus.subscribe(Interest::Catalog),
+            state: consensus.subscribe(Interest::Cluster),
             leadership: consensus.leadership(),
             previous_state: Arc::clone(&consensus.state().borrow()),
             // The first events describe the current leader and voters.

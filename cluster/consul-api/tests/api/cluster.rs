@@ -211,6 +211,32 @@ async fn events_and_metrics_reflect_cluster_activity() {
     );
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_public_event_stream_says_nothing_about_the_catalog() {
+    let cluster = Cluster::single_node().await;
+    let client = cluster.client();
+    for status in ["passing", "critical"] {
+        let check = serde_json::json!({"name": "payroll-check", "status": status, "serviceid": "payroll"});
+        let body = serde_json::json!({
+            "node": "payroll-host", "address": "192.0.2.5", "service": {"service": "payroll"}, "check": check,
+        });
+        assert_eq!(
+            client.put("/v1/catalog/register", body.to_string()).await.text(),
+            "true"
+        );
+        // The setting's event proves that the feed has seen the registration.
+        let key = format!("after-{status}");
+        let setting = conclave_cluster_state::Command::PutSetting {
+            key: key.clone(),
+            value: "1".into(),
+        };
+        cluster.nodes[0].consensus.propose(setting).await.unwrap();
+        client.read_stream_until("/v1/cluster/events", &key).await;
+    }
+    let events = client.read_stream_until("/v1/cluster/events", "after-critical").await;
+    assert!(!events.contains("payroll"), "{events}");
+}
+
 /// Returns the value of an unlabelled metric on a metrics page.
 fn metric_value(page: &str, name: &str) -> f64 {
     let line = page.lines().find_map(|line| line.strip_prefix(name));
