@@ -54,7 +54,8 @@ pub(crate) fn webhook_from_row(row: &tokio_postgres::Row) -> StoredWebhook {
 }
 
 impl Store {
-    /// Creates a webhook or replaces its settings. Its pending deliveries are retried at once.
+    /// Creates a webhook or replaces its settings. The caller becomes its owner, and its pending deliveries are retried
+    /// at once.
     ///
     /// # Errors
     /// [`StoreError::Illegal`] if the tenant has too many webhooks.
@@ -77,7 +78,7 @@ impl Store {
                     (tenant_name, name, host, receiver, format, events, workflows, labels, console_url, created_by)
                 VALUES ($1, $2, $3, $4, $5::jsonb #>> '{}', $6, $7, $8, $9, $10)
                 ON CONFLICT (tenant_name, name) DO UPDATE SET host = $3, receiver = $4, format = excluded.format,
-                    events = $6, workflows = $7, labels = $8, console_url = $9
+                    events = $6, workflows = $7, labels = $8, console_url = $9, created_by = $10
                 RETURNING row_id)
             UPDATE health.webhook_deliveries SET next_attempt_at = now() FROM stored
             WHERE webhook_row_id = row_id AND state = 'pending' AND last_error IS NOT NULL";

@@ -18,7 +18,10 @@ use super::clock::connect;
 
 /// The objects whose change the comparison rejects, although the previous release works with it. Each needs a comment
 /// that says why. Recording a release empties the list.
-const REVIEWED_CHANGES: &[&str] = &[];
+const REVIEWED_CHANGES: &[&str] = &[
+    // The function keeps its signature, and queues fewer events. It writes only states that the release knows.
+    "public.queue_webhook_event function (tenant text, deployment text, fields jsonb)",
+];
 
 fn package_dir() -> PathBuf {
     std::env::var_os("CARGO_MANIFEST_DIR").unwrap().into()
