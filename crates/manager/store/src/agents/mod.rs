@@ -5,6 +5,7 @@ pub(crate) mod bastion_keys;
 pub(crate) mod heal_facts;
 pub(crate) mod heal_rounds;
 pub(crate) mod host_changes;
+pub(crate) mod metric_visibility;
 pub(crate) mod policies;
 pub(crate) mod policy_states;
 
@@ -119,6 +120,21 @@ impl Store {
         );
         let row = self.client().await?.read_opt(&sql, &[&tenant, &host_or_name]).await?;
         Ok(row.as_ref().map(agent_from_row))
+    }
+
+    /// Returns the agents of a deployment's hosts. Deleted agents are ignored.
+    pub async fn agents_of_deployment(
+        &self,
+        tenant: &TenantName,
+        deployment: &DeploymentId,
+    ) -> Result<Vec<AgentRow>, StoreError> {
+        let sql = format!(
+            "{SELECT} AND tenant_name = $1 AND node_instance_id = ANY(ARRAY(
+                SELECT i.id FROM deployments d JOIN node_instances i ON i.deployment_row_id = d.row_id
+                WHERE d.tenant_name = $1 AND d.id = $2))"
+        );
+        let rows = self.client().await?.read(&sql, &[&tenant, &deployment]).await?;
+        Ok(rows.iter().map(agent_from_row).collect())
     }
 
     /// Returns the agent with this queue.

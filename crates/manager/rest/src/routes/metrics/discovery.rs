@@ -42,7 +42,7 @@ pub(super) fn routes() -> Vec<Route> {
         /// Returns no exemplars, because the managers record none.
         GET "/metrics/api/v1/query_exemplars", StatusGet => exemplars(form: Raw);
         /// Returns no exemplars for a query that is given as a form.
-        POST "/metrics/api/v1/query_exemplars", StatusGet => exemplars(form: Raw);
+        POST "/metrics/api/v1/query_exemplars", StatusGet => exemplars(form: Raw).read_only();
     }
 }
 

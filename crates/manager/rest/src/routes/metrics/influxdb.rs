@@ -36,7 +36,7 @@ pub(super) fn routes() -> Vec<Route> {
         /// Runs a query in InfluxQL. With `Accept: application/csv`, the response is CSV.
         GET "/metrics/query", DATABASE_ACCESS => query(state: Raw, request: Raw, form: Raw);
         /// Runs a query in InfluxQL, given as a form.
-        POST "/metrics/query", DATABASE_ACCESS => query(state: Raw, request: Raw, form: Raw);
+        POST "/metrics/query", DATABASE_ACCESS => query(state: Raw, request: Raw, form: Raw).read_only();
     }
 }
 
@@ -157,6 +157,12 @@ async fn run_query(
     // Every `q` is checked, because InfluxDB reads only one of several parameters with the same name.
     for (_, query) in form.0.iter().filter(|(name, _)| name == "q") {
         super::statements::check(query)?;
+    }
+    if let MetricsScope::Tenant(tenant) = owner {
+        let reader = caller.principal.reader(&tenant.into());
+        if !state.store.sees_private_resources(&reader).await? {
+            return super::restricted_query::run(state, &reader, query, &form.0, format).await;
+        }
     }
     state.metrics.query(owner, &form.0, format).await.map_err(metrics_error)
 }

@@ -2,7 +2,10 @@
 
 mod discovery;
 mod influxdb;
+mod influxdb_response;
 mod prometheus;
+mod restricted_query;
+mod series_visibility;
 mod statements;
 
 use std::marker::PhantomData;

@@ -66,19 +66,19 @@ pub(super) fn routes() -> Vec<Route> {
         /// Evaluates a PromQL expression at one time.
         GET "/metrics/api/v1/query", StatusGet => instant(form: Raw).or_status(&[422]);
         /// Evaluates a PromQL expression at one time, given as a form.
-        POST "/metrics/api/v1/query", StatusGet => instant(form: Raw).or_status(&[422]);
+        POST "/metrics/api/v1/query", StatusGet => instant(form: Raw).or_status(&[422]).read_only();
         /// Evaluates a PromQL expression over a range of time.
         GET "/metrics/api/v1/query_range", StatusGet => range(form: Raw).or_status(&[422]);
         /// Evaluates a PromQL expression over a range of time, given as a form.
-        POST "/metrics/api/v1/query_range", StatusGet => range(form: Raw).or_status(&[422]);
+        POST "/metrics/api/v1/query_range", StatusGet => range(form: Raw).or_status(&[422]).read_only();
         /// Lists the series that match selectors.
         GET "/metrics/api/v1/series", StatusGet => series(form: Raw).or_status(&[422]);
         /// Lists the series that match selectors, given as a form.
-        POST "/metrics/api/v1/series", StatusGet => series(form: Raw).or_status(&[422]);
+        POST "/metrics/api/v1/series", StatusGet => series(form: Raw).or_status(&[422]).read_only();
         /// Lists the label names of the series that match selectors.
         GET "/metrics/api/v1/labels", StatusGet => labels(form: Raw).or_status(&[422]);
         /// Lists the label names of the series that match selectors, given as a form.
-        POST "/metrics/api/v1/labels", StatusGet => labels(form: Raw).or_status(&[422]);
+        POST "/metrics/api/v1/labels", StatusGet => labels(form: Raw).or_status(&[422]).read_only();
         /// Lists the values of a label.
         GET "/metrics/api/v1/label/{name}/values", StatusGet => values(name: Path, form: Raw).or_status(&[422]);
     }
