@@ -174,13 +174,10 @@ async fn installs(cluster: &LocalCluster, example: &Path, count: usize) -> Resul
     client
         .expect("PUT", "/api/v3.1/blueprints/hello", archive.into())
         .await?;
-    // Operations run under their tenant's account, which cannot write to the cluster's directory.
-    let pages = tempfile::tempdir()?;
-    std::fs::set_permissions(pages.path(), std::os::unix::fs::PermissionsExt::from_mode(0o1777))?;
     let mut sample = Sample::default();
     for trial in 0..count {
         let deployment = format!("hello{trial}");
-        let work_dir = pages.path().join(&deployment);
+        let work_dir = format!("/tmp/conclave-bench-{deployment}");
         let create = json!({"blueprint_id": "hello", "inputs": {"work_dir": work_dir}});
         let path = format!("/api/v3.1/deployments/{deployment}");
         client.expect("PUT", &path, create.to_string().into()).await?;

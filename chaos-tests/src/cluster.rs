@@ -484,8 +484,12 @@ async fn stop_all_processes(cluster: &LocalCluster) -> Result<(), UpError> {
 
 /// Creates a temporary directory that the servers' system users can access.
 pub(crate) fn accessible_tempdir() -> tempfile::TempDir {
+    accessible_tempdir_in(&std::env::temp_dir())
+}
+
+pub(crate) fn accessible_tempdir_in(parent: &Path) -> tempfile::TempDir {
     use std::os::unix::fs::PermissionsExt;
-    let created = tempfile::Builder::new().prefix("conclave").tempdir();
+    let created = tempfile::Builder::new().prefix("conclave").tempdir_in(parent);
     let dir = created.expect("failed to create a temporary directory");
     let permissions = std::fs::Permissions::from_mode(0o1777);
     std::fs::set_permissions(dir.path(), permissions)

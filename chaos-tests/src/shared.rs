@@ -6,7 +6,7 @@ use conclave_localcluster::{ClusterSpec, LocalCluster};
 use conclave_testkit::SharedFixture;
 use serde_json::{Map, Value, json};
 
-use crate::cluster::{Nodes, accessible_tempdir};
+use crate::cluster::{Nodes, accessible_tempdir_in};
 use crate::{Quiet, TestCluster, database_only, program};
 
 /// Differs from the default address, which tests with their own cluster use.
@@ -26,7 +26,9 @@ impl TestCluster {
         let Some(fixture) = SharedFixture::lock("manager").await else {
             return Self::in_process(1).await;
         };
-        let mut test = Self::new(start_once(&fixture).await, Nodes::Shared, accessible_tempdir());
+        // Of the machine's `/tmp`, operations see only the entry that contains their manager's data directory.
+        let dir = accessible_tempdir_in(fixture.dir());
+        let mut test = Self::new(start_once(&fixture).await, Nodes::Shared, dir);
         let used = fixture.description().unwrap_or_else(|| "0".into());
         let number = used.parse::<u32>().expect("the number of tenants is invalid") + 1;
         fixture.publish(&number.to_string());

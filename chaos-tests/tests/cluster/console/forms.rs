@@ -157,8 +157,6 @@ async fn blueprint_is_validated_uploaded_and_installed_by_keyboard() {
     assert_eq!(browser.evaluate(start, "td a"), "PK");
 
     check_bulk_workflow(&browser, &url("/deployments"));
-    // An earlier run may have left the example's directory to another account.
-    conclave_runtime::remove_tree("/tmp/conclave-example-fresh".as_ref()).unwrap();
     call(&client, "POST", "/api/v3.1/tenants/fresh", Value::Null)
         .await
         .unwrap();

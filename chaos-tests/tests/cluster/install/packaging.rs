@@ -49,6 +49,8 @@ async fn standalone_binary_starts_a_cluster_with_an_example() {
         command.arg("--dir").arg(&cluster_dir).output().unwrap()
     };
     let up = tokio::task::block_in_place(|| local(&["up", "--nodes", "1", "--json"]));
+    let page = cluster_dir.join("pages/hello-world/index.html");
+    let page_text = std::fs::read_to_string(&page);
     let down = tokio::task::block_in_place(|| local(&["down", "--wipe"]));
     let printed = output_text(&up);
     assert!(up.status.success(), "{printed}");
@@ -58,6 +60,8 @@ async fn standalone_binary_starts_a_cluster_with_an_example() {
             && printed.contains("Login    admin / "),
         "{printed}"
     );
+    assert!(printed.contains(page.to_str().unwrap()), "{printed}");
+    assert_eq!(page_text.unwrap(), "<h1>Hello, World!</h1>\n");
     let before_healthy = printed.split_once("all nodes are healthy").unwrap().0;
     assert!(
         before_healthy.contains(" as admin / "),

@@ -157,6 +157,7 @@ impl Agent {
             hidden_dir: None,
             limits: None,
             fixed_paths: None,
+            temporary_dirs: None,
         }));
         let root = config.agent_dir.join("environments");
         let options = EnvironmentsOptions {

@@ -105,6 +105,7 @@ impl Executor {
             tracing::warn!(execution = %id, "a hook failed, because the execution's user or tenant no longer exists");
             return Ok(());
         };
+        self.inner.options.workdirs.admit_tenant(&tenant).await?;
         let (first, rest) = hook.implementation.split_once('.').unwrap_or_default();
         let package = Some(first.to_owned()).filter(|_| rest.contains('.'));
         // A tenant's own upload must not replace the operator's code.

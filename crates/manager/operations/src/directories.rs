@@ -4,10 +4,14 @@
 //! deployments/TENANT/DEPLOYMENT            the working directory
 //! resources/deployments/TENANT/DEPLOYMENT  the resource directory, which the file server serves
 //! resources/blueprints/TENANT/BLUEPRINT    a copy of the blueprint
+//! temporary/TENANT                         the tenant's /tmp and similar directories
+//! tenant-keys/TENANT/key                   the key of the tenant that last had this name on this node
 //! ```
 //!
-//! The tenant's account owns the last component of each path and nothing above it. Only its group can enter `TENANT`.
+//! The tenant's account owns the last component of the first three paths and nothing above it. Only its group can enter
+//! their `TENANT`.
 
+use std::collections::BTreeSet;
 use std::fs::Permissions;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -15,16 +19,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use conclave_runtime::account::Account;
-use conclave_runtime::remove_tree;
+use conclave_runtime::{durable, remove_tree};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::call::OperationContext;
-use crate::sandbox::TenantAccounts;
+use crate::sandbox::{DEFAULT_TENANT, TenantAccounts};
 
 /// The subdirectory of a working directory that holds downloads without a target, and other temporary files.
 pub(crate) const TEMP_DIR: &str = ".tmp";
 /// The directory that records, for each deployment ID, which deployment number owns the directories.
 const NUMBERS_DIR: &str = ".numbers";
+pub(crate) const TEMPORARY_DIR: &str = "temporary";
+const TENANT_KEYS_DIR: &str = "tenant-keys";
 /// The ID for operations without a deployment, such as hooks. A deployment's ID must begin with a letter.
 const SYSTEM_ID: &str = "__system__";
 
@@ -80,7 +86,7 @@ impl DirectoryName {
     }
 
     fn in_tenant_of(context: &OperationContext, id: Option<&str>) -> Self {
-        let tenant = context.tenant.as_deref().unwrap_or("default_tenant");
+        let tenant = context.tenant.as_deref().unwrap_or(DEFAULT_TENANT);
         Self::new(tenant, id.unwrap_or(SYSTEM_ID))
     }
 
@@ -122,6 +128,7 @@ impl Directories {
         for area in Area::ALL {
             create_dir_with_mode(&root.join(area.path()), 0o711)?;
         }
+        create_dir_with_mode(&root.join(TENANT_KEYS_DIR), 0o700)?;
         let lock = Mutex::default();
         let directories = Self { root, accounts, lock };
         directories.restrict_legacy_tenants()?;
@@ -167,8 +174,8 @@ impl Directories {
         let before = self.number(name)?;
         if let Some(number) = number.filter(|number| before != Some(*number)) {
             if before.is_some() {
-                self.discard(Area::Work, name)?;
-                self.discard(Area::Resources, name)?;
+                self.discard(&self.path(Area::Work, name))?;
+                self.discard(&self.path(Area::Resources, name))?;
             }
             self.create_tenant(&name.tenant)?;
             std::fs::write(self.number_file(name), number.to_string())?;
@@ -189,8 +196,8 @@ impl Directories {
         if self.number(name)? != number {
             return Ok(false);
         }
-        self.discard(Area::Work, name)?;
-        self.discard(Area::Resources, name)?;
+        self.discard(&self.path(Area::Work, name))?;
+        self.discard(&self.path(Area::Resources, name))?;
         ignore_not_found(std::fs::remove_file(self.number_file(name)))?;
         Ok(true)
     }
@@ -198,7 +205,37 @@ impl Directories {
     /// Removes the copy of a blueprint.
     pub fn remove_blueprint(&self, name: &DirectoryName) -> io::Result<()> {
         let _lock = self.lock();
-        self.discard(Area::Blueprints, name)
+        self.discard(&self.path(Area::Blueprints, name))
+    }
+
+    /// Removes a tenant's temporary directories. None of its processes may be running.
+    pub fn remove_temporary(&self, tenant: &str) -> io::Result<()> {
+        // Only a worker creates the directory that receives discarded files, and none may have started yet.
+        create_dir_with_mode(&self.root.join("scripts"), 0o711)?;
+        self.discard(&self.root.join(TEMPORARY_DIR).join(as_file_name(tenant)))
+    }
+
+    /// Lists the names of the tenants that have ever had a directory or a key on this machine.
+    pub fn tenants(&self) -> io::Result<BTreeSet<String>> {
+        let mut tenants = BTreeSet::from_iter(subdirectories(&self.root.join(Area::Work.path()))?);
+        tenants.extend(subdirectories(&self.root.join(TENANT_KEYS_DIR))?);
+        Ok(tenants)
+    }
+
+    /// Returns the key that [`Self::set_tenant_key`] has recorded for a tenant's name.
+    pub fn tenant_key(&self, tenant: &str) -> io::Result<Option<String>> {
+        ignore_not_found(std::fs::read_to_string(self.tenant_key_dir(tenant).join("key")))
+    }
+
+    /// Records which of the tenants that have had a name owns the files and processes under that name.
+    pub fn set_tenant_key(&self, tenant: &str, key: &str) -> io::Result<()> {
+        let dir = self.tenant_key_dir(tenant);
+        create_dir_with_mode(&dir, 0o700)?;
+        durable::write(&dir.join("key"), key.as_bytes(), 0o600)
+    }
+
+    fn tenant_key_dir(&self, tenant: &str) -> PathBuf {
+        self.root.join(TENANT_KEYS_DIR).join(as_file_name(tenant))
     }
 
     /// Returns the number of the deployment that the directories belong to, if one was recorded.
@@ -265,12 +302,12 @@ impl Directories {
         clippy::disallowed_methods,
         reason = "the directory is a working copy, not a replica"
     )]
-    fn discard(&self, area: Area, name: &DirectoryName) -> io::Result<()> {
+    fn discard(&self, path: &Path) -> io::Result<()> {
         let trash_path = self
             .root
             .join("scripts")
             .join(uuid::Uuid::new_v4().simple().to_string());
-        if ignore_not_found(std::fs::rename(self.path(area, name), &trash_path))?.is_some() {
+        if ignore_not_found(std::fs::rename(path, &trash_path))?.is_some() {
             tokio::task::spawn_blocking(move || {
                 if let Err(error) = remove_tree(&trash_path) {
                     tracing::warn!(path = %trash_path.display(), %error, "failed to delete an unused directory");
@@ -322,7 +359,7 @@ pub(crate) fn create_dir_with_mode(path: &Path, mode: u32) -> io::Result<()> {
     std::fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(crate) fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
@@ -330,7 +367,7 @@ fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Returns the names of the subdirectories that can belong to tenants, deployments or blueprints.
-fn subdirectories(parent: &Path) -> io::Result<Vec<String>> {
+pub(crate) fn subdirectories(parent: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(parent)? {
         let entry = entry?;

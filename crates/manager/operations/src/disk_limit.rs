@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::directories::Area;
+use crate::directories::{Area, TEMPORARY_DIR};
 use crate::outcome::OperationError;
 
 /// The space that an operation of an uninstall may still add once its tenant is over the limit.
@@ -58,13 +58,15 @@ impl DiskLimit {
             Ok(Some((size, _))) if size <= allowed => Ok(()),
             Ok(Some((count, limit))) if resource == Resource::Inodes => Err(OperationError::non_recoverable(format!(
                 "the directories of tenant {tenant} take {count} inodes on this node, and the limit is {limit}: delete \
-                 unused deployments"
+                 unused deployments or the temporary files in {}",
+                self.temporary_dir(tenant).display()
             ))),
             Ok(Some((size, limit))) => Err(OperationError::non_recoverable(format!(
                 "the directories of tenant {tenant} take {} MB on this node, and the limit is {} MB: delete unused \
-                 deployments, or raise `operations.tenant_disk`",
+                 deployments or the temporary files in {}, or raise `operations.tenant_disk`",
                 size >> 20,
-                limit >> 20
+                limit >> 20,
+                self.temporary_dir(tenant).display()
             ))),
             Err(error) => {
                 tracing::warn!(tenant, %error, "failed to measure a tenant's directories");
@@ -130,6 +132,10 @@ impl DiskLimit {
         Ok((size > limit).then_some((size, limit)))
     }
 
+    fn temporary_dir(&self, tenant: &str) -> PathBuf {
+        self.root.join(TEMPORARY_DIR).join(tenant)
+    }
+
     async fn measure(&self, tenant: &str, resource: Resource) -> io::Result<u64> {
         let unit = match resource {
             Resource::Bytes => "--block-size=1",
@@ -138,6 +144,7 @@ impl DiskLimit {
         let mut du = tokio::process::Command::new("du");
         du.args(["--summarize", "--total", "--one-file-system", unit, "--"]);
         du.args(Area::ALL.map(|area| self.root.join(area.path()).join(tenant)));
+        du.arg(self.temporary_dir(tenant));
         // `du` fails if a file disappears, but it still prints the total.
         let output = du
             .stderr(std::process::Stdio::null())

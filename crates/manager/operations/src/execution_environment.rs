@@ -151,9 +151,8 @@ impl ExecutionEnvironment {
         writable: [PathBuf; 2],
         mut readable: Vec<PathBuf>,
     ) -> std::io::Result<Sandbox> {
-        let account = self.sandboxes().accounts().get(tenant)?;
         readable.push(self.commands());
-        self.sandboxes().sandbox(&account, writable.into(), readable)
+        self.sandboxes().sandbox(tenant, writable.into(), readable)
     }
 
     /// Returns the account that an operation runs under.

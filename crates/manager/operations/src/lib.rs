@@ -70,7 +70,8 @@ pub use lease_guard::LeaseGuard;
 pub use outcome::{CLOUDIFY_TIMEOUT_MESSAGE, ErrorCause, ErrorKind, OperationError, Outcome};
 pub use python::{PythonOptions, SubmittedOperation, Worker, WorkflowChannels, WorkflowMessage};
 pub use sandbox::{
-    HiddenDirectory, Limits, Program, Sandbox, SandboxOptions, Sandboxes, TenantAccounts, cgroups_need_delegation,
+    DEFAULT_TENANT, HiddenDirectory, Limits, Program, Sandbox, SandboxOptions, Sandboxes, TemporaryDirOptions,
+    TenantAccounts, cgroups_need_delegation,
 };
 pub use scripts::CUT_MARKER;
 pub use services::{OperationServices, Origin, ServiceError};

@@ -26,5 +26,6 @@ mod upload_job;
 pub use environments::{EnvironmentsOptions, PluginEnvironments};
 pub use interpreters::python_check;
 pub use package_source::PackageSource;
+pub use program::is_inherited_variable;
 pub use upload::{UploadError, UploadedPlugin};
 pub use upload_job::UploadJob;

@@ -127,7 +127,12 @@ impl ProgramRunner {
 fn inherited() -> impl Iterator<Item = (String, String)> {
     let text = |raw: &OsStr| raw.to_string_lossy().into_owned();
     let variables = std::env::vars_os().map(move |(name, value)| (text(&name), text(&value)));
-    variables.filter(|(name, _)| INHERITED_VARIABLES.contains(&name.as_str()) || name.starts_with("PIP_"))
+    variables.filter(|(name, _)| is_inherited_variable(name))
+}
+
+/// Returns whether builds get an environment variable of this process.
+pub fn is_inherited_variable(name: &str) -> bool {
+    INHERITED_VARIABLES.contains(&name) || name.starts_with("PIP_")
 }
 
 fn tail(output: &mut std::fs::File) -> std::io::Result<String> {

@@ -255,13 +255,31 @@ impl EnvironmentStore {
 
     /// Returns the environments that belong to one tenant, with that tenant's name.
     pub(crate) fn tenant_environments(&self) -> Vec<(String, PathBuf)> {
-        let of_tenant = |(link, origin): (PathBuf, Origin)| {
-            let tenant = link.strip_prefix(&self.root).ok()?.iter().nth(1)?.to_str()?.to_owned();
-            let name = link.read_link().ok()?.file_name()?.to_str()?.to_owned();
-            (origin != Origin::Base && !name.contains(GLOBAL_MARKER))
-                .then(|| (tenant, self.root.join(ENVIRONMENTS_DIR).join(name)))
-        };
-        self.origins().into_iter().filter_map(of_tenant).collect()
+        let origins = self.origins().into_iter();
+        origins
+            .filter_map(|(link, origin)| self.tenant_environment(&link, origin))
+            .collect()
+    }
+
+    fn tenant_environment(&self, link: &Path, origin: Origin) -> Option<(String, PathBuf)> {
+        let tenant = link.strip_prefix(&self.root).ok()?.iter().nth(1)?.to_str()?.to_owned();
+        let name = link.read_link().ok()?.file_name()?.to_str()?.to_owned();
+        (origin != Origin::Base && !name.contains(GLOBAL_MARKER))
+            .then(|| (tenant, self.root.join(ENVIRONMENTS_DIR).join(name)))
+    }
+
+    /// Removes the symlinks to the environments that belong to one tenant. Nobody can find those without a symlink, and
+    /// [`Self::remove_unlinked`] deletes them later.
+    pub(crate) fn unlink_tenant(&self, tenant: &str) -> std::io::Result<()> {
+        for (link, origin) in self.origins() {
+            if self
+                .tenant_environment(&link, origin)
+                .is_some_and(|(owner, _)| owner == tenant)
+            {
+                std::fs::remove_file(link)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns all symlinks, each with the owner of its environment.

@@ -14,6 +14,7 @@ mod cache;
 mod checkout;
 mod checkpoints;
 mod conclusion;
+mod deleted_tenants;
 mod deployment;
 mod failures;
 mod jobs;
@@ -49,6 +50,8 @@ use tokio::sync::Notify;
 
 use blueprint::Blueprint;
 pub use conclave_trees::Quota;
+pub use deleted_tenants::ReleaseTenant;
+use deleted_tenants::TenantChecks;
 use deployment::Deployment;
 use failures::CommitFailures;
 pub use jobs::is_tenant_error;
@@ -92,6 +95,7 @@ pub struct WorkdirsOptions {
     pub cache_bytes: u64,
     /// The limit for a tenant's current files and history. The default is half of the file system.
     pub tenant_bytes: Option<u64>,
+    pub release_tenant: ReleaseTenant,
 }
 
 /// The replicated directories of this node. Clones share their state.
@@ -106,6 +110,7 @@ pub struct Workdirs {
     blueprints: Arc<Registry<DirectoryName, Blueprint>>,
     leases: Arc<LeaseRenewal>,
     failures: Arc<CommitFailures>,
+    tenant_checks: Arc<TenantChecks>,
     space_uses: Arc<parking_lot::Mutex<Vec<SpaceUse>>>,
     /// Notified when an operation has ended.
     used: Arc<Notify>,
@@ -138,10 +143,12 @@ impl Workdirs {
             blueprints: Arc::default(),
             leases: Arc::default(),
             failures: Arc::default(),
+            tenant_checks: Arc::default(),
             space_uses: Arc::default(),
             used: Arc::default(),
         };
         workdirs.start_cleanup(tasks);
+        workdirs.start_tenant_cleanup(tasks);
         workdirs.start_cache_eviction(tasks);
         workdirs.storage.start_collection(tasks);
         workdirs.leases.start(workdirs.shared.store.clone(), tasks);

@@ -1,9 +1,8 @@
-//! Removes the local directories of deleted deployments and tenants. A directory that has neither a row nor a recorded
-//! deletion is quarantined.
+//! Removes the local directories of deleted deployments and blueprints. A directory that has neither a row nor a
+//! recorded deletion is quarantined.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use conclave_filesync::{FileSyncError, run_blocking};
@@ -91,9 +90,7 @@ impl Workdirs {
         if store.is_distrusted() {
             return Ok(None);
         }
-        let directories = Arc::clone(&self.shared.directories);
-        let mut inventory =
-            run_blocking(move || list(&directories).map_err(FileSyncError::system("list", directories.root()))).await?;
+        let mut inventory = self.with_directories("list", list).await?;
         if !inventory.deployments.is_empty() || !inventory.blueprints.is_empty() {
             self.shared.files.catch_up().await?;
             let copies = inventory
@@ -126,7 +123,8 @@ impl Workdirs {
             let name = local.name.clone();
             let result = match recorded.filter(|entry| local.number.is_none_or(|number| number == entry.row_id)) {
                 Some(deployment) => self.compare_after_acceptance(&name, deployment).await,
-                None if name.is_system() => self.remove_if_tenant_is_deleted(local).await,
+                // Hooks may use this directory for as long as its tenant exists.
+                None if name.is_system() => Ok(()),
                 None => self.remove_deployment(local).await,
             };
             if let Err(error) = result {
@@ -170,11 +168,18 @@ impl Workdirs {
         compared
     }
 
-    /// Hooks use the system directory without opening a working copy, so it may be in use whenever its tenant exists.
-    async fn remove_if_tenant_is_deleted(&self, local: LocalDirectory) -> Result<(), FileSyncError> {
-        let exists = self.shared.store.tenant_exists(&local.name.tenant().into()).await;
-        if !exists.map_err(database_error)? {
-            self.remove_deployment(local).await?;
+    /// Removes all directories of deployments, hooks and blueprints under a deleted tenant's name.
+    pub(crate) async fn remove_copies_of(&self, tenant: &str) -> Result<(), FileSyncError> {
+        let inventory = self.with_directories("list", list).await?;
+        for local in inventory.deployments {
+            if local.name.tenant() == tenant {
+                self.remove_deployment(local).await?;
+            }
+        }
+        for name in inventory.blueprints {
+            if name.tenant() == tenant {
+                self.remove_blueprint(name).await?;
+            }
         }
         Ok(())
     }

@@ -151,6 +151,7 @@ impl Workdirs {
             let beginning = async {
                 // The operation's blueprint may have been uploaded through another node.
                 self.shared.files.catch_up().await?;
+                self.admit_deployment(tenant, number).await?;
                 self.open_deployment(&key)?.begin(Some(lease.clone())).await
             };
             match beginning.await {

@@ -9,6 +9,7 @@ use clap::Subcommand;
 use conclave_localcluster::{
     ClusterSpec, FIRST_ADDRESS, LocalCluster, Progress, UpError, default_dir, run_demo, write_example,
 };
+use conclave_runtime::account::Account;
 use serde_json::{Map, Value, json};
 
 use crate::out::print_line;
@@ -70,17 +71,27 @@ struct Example {
 }
 
 impl Example {
-    fn choose(custom_path: Option<PathBuf>, dir: &Path) -> Result<Self> {
+    fn choose(custom_path: Option<PathBuf>, cluster: &LocalCluster) -> Result<Self> {
         if let Some(blueprint_dir) = custom_path {
             let inputs = json!({});
             return Ok(Self { blueprint_dir, inputs });
         }
+        let dir = cluster.layout().dir();
         let blueprint_dir = write_example(dir).with_context(|| format!("write the example below {}", dir.display()))?;
-        // The path includes the user ID, so that the clusters of different users on this machine do not share the page.
-        let page = format!("/tmp/conclave-hello-world-{}", nix::unistd::Uid::effective());
-        let inputs = json!({ "work_dir": page });
+        let pages = create_pages_dir(cluster).context("create the directory for the example's page")?;
+        let inputs = json!({ "work_dir": pages.join("hello-world") });
         Ok(Self { blueprint_dir, inputs })
     }
+}
+
+/// Creates a directory that operations can write to, and that has the same path for them as for the user. Their `/tmp`
+/// is not the machine's.
+fn create_pages_dir(cluster: &LocalCluster) -> Result<PathBuf> {
+    let config = conclave_config::load(&cluster.layout().node(1).config_file())?;
+    let pages = std::path::absolute(cluster.layout().dir().join("pages"))?;
+    std::fs::create_dir_all(&pages)?;
+    Account::for_children(&config.accounts.operations)?.chown(&pages)?;
+    Ok(pages)
 }
 
 pub(crate) async fn run(command: LocalCommand) -> Result<()> {
@@ -111,7 +122,7 @@ pub(crate) async fn run(command: LocalCommand) -> Result<()> {
             cluster.wait_for_all_nodes(&printer).await?;
             let mut outputs = None;
             if !no_demo {
-                let example = Example::choose(example, &spec.dir)?;
+                let example = Example::choose(example, &cluster)?;
                 outputs = Some(run_demo(&cluster.client(1)?, &example.blueprint_dir, example.inputs, &printer).await?);
             }
             eprintln!("\n{}", summary(&cluster, &spec, outputs.as_ref()));

@@ -12,7 +12,8 @@ use conclave_consensus::StateLog;
 use conclave_filesync::FileSync;
 use conclave_net::NodeIdentity;
 use conclave_operations::{
-    Directories, ExecutionEnvironmentOptions, HiddenDirectory, Limits, SandboxOptions, Sandboxes, TenantAccounts,
+    Directories, ExecutionEnvironmentOptions, HiddenDirectory, Limits, SandboxOptions, Sandboxes, TemporaryDirOptions,
+    TenantAccounts,
 };
 use conclave_plugins::{EnvironmentsOptions, PluginEnvironments};
 use conclave_runtime::Tasks;
@@ -42,6 +43,7 @@ pub(crate) fn sandboxes(config: &NodeConfig, program: &Path) -> Result<Arc<Sandb
     // possible.
     let is_running = installed_program().is_ok_and(|exe| exe == program);
     let accounts = TenantAccounts::separate(account(&config.accounts)?, config.accounts.tenants.clone());
+    let root = std::path::absolute(config.data_dir.join(OPERATIONS))?;
     Ok(Arc::new(Sandboxes::detect(SandboxOptions {
         launcher: if is_running {
             "/proc/self/exe".into()
@@ -60,8 +62,30 @@ pub(crate) fn sandboxes(config: &NodeConfig, program: &Path) -> Result<Arc<Sandb
             cpus: operations.tenant_cpus,
             disk: operations.tenant_disk.map(bytes),
         }),
-        fixed_paths: Some(std::path::absolute(config.data_dir.join(OPERATIONS))?),
+        fixed_paths: Some(root.clone()),
+        temporary_dirs: Some(TemporaryDirOptions {
+            root,
+            required_paths: required_paths(config, program),
+        }),
     })))
+}
+
+/// Returns the paths that the operator has chosen for operations and for the builds of plugins.
+fn required_paths(config: &NodeConfig, program: &Path) -> Vec<PathBuf> {
+    let operations = &config.operations;
+    let mut paths = vec![program.to_owned(), config.data_dir.clone()];
+    paths.extend(operations.python.clone());
+    paths.extend(operations.interpreters.clone());
+    for value in operations.environment.values() {
+        paths.extend(std::env::split_paths(value));
+    }
+    for (name, value) in std::env::vars_os() {
+        if conclave_plugins::is_inherited_variable(&name.to_string_lossy()) {
+            paths.extend(std::env::split_paths(&value));
+        }
+    }
+    paths.retain(|path| path.is_absolute());
+    paths
 }
 
 /// Starts the tasks that build the Python environments of plugins.
@@ -80,15 +104,16 @@ pub(crate) fn environments(
         wheels: included_wheels(),
         node_name: config.node.name.clone(),
     };
-    let package_source = Arc::new(ManagerPackageSource {
+    PluginEnvironments::start(options, package_source(config, store, files), tasks)
+        .with_context(|| format!("prepare {}", config.data_dir.join(ENVIRONMENTS).display()))
+}
+
+pub(crate) fn package_source(config: &NodeConfig, store: &Store, files: &FileSync) -> Arc<ManagerPackageSource> {
+    Arc::new(ManagerPackageSource {
         store: store.clone(),
         files: files.clone(),
         manager_name: config.node.name.clone(),
-    });
-    let environments = PluginEnvironments::start(options, package_source.clone(), tasks)
-        .with_context(|| format!("prepare {}", config.data_dir.join(ENVIRONMENTS).display()))?;
-    package_source.start_requested_installations(environments.clone(), tasks);
-    Ok(environments)
+    })
 }
 
 /// Returns the directory of the wheels that the package and the tarball install beside this program.
@@ -217,7 +242,8 @@ fn directory_settings(config: &NodeConfig) -> NodeSettings {
 /// Starts the replication of the directories that operations run in.
 pub(crate) fn workdirs(
     config: &NodeConfig,
-    sandboxes: &Sandboxes,
+    sandboxes: &Arc<Sandboxes>,
+    environments: &PluginEnvironments,
     store: &Store,
     files: &FileSync,
     lost_entry_dirs: &[String],
@@ -230,7 +256,14 @@ pub(crate) fn workdirs(
         conclave_workdirs::require_comparison(&directories, loss)
             .context("mark the working directories that may have lost writes")?;
     }
+    let sandboxes = Arc::clone(sandboxes);
+    let environments = environments.clone();
+    let release_tenant = move |tenant: &str| {
+        sandboxes.terminate_tenant(tenant)?;
+        environments.remove_tenant(tenant)
+    };
     let options = WorkdirsOptions {
+        release_tenant: Box::new(release_tenant),
         node: directory_settings(config),
         files: files.clone(),
         store: store.clone(),

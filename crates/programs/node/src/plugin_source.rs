@@ -11,8 +11,9 @@ use conclave_operations::OperationError;
 use conclave_plugins::{PackageSource, PluginEnvironments};
 use conclave_runtime::job::{self, Job};
 use conclave_runtime::{Tasks, progress};
-use conclave_store::{PluginHost, Store, StoreError, WorkKind, retry_on_unavailable};
+use conclave_store::{PluginHost, Store, WorkKind, retry_on_unavailable};
 use conclave_types::Wagon;
+use conclave_workdirs::Workdirs;
 use futures::StreamExt;
 use tokio::io::AsyncWriteExt;
 use uuid::Uuid;
@@ -94,25 +95,37 @@ impl PackageSource for ManagerPackageSource {
 }
 
 impl ManagerPackageSource {
-    pub(crate) fn start_requested_installations(self: Arc<Self>, environments: PluginEnvironments, tasks: &Tasks) {
+    pub(crate) fn start_requested_installations(
+        self: Arc<Self>,
+        environments: PluginEnvironments,
+        workdirs: Workdirs,
+        tasks: &Tasks,
+    ) {
         let job = Job::new("requested plugin installations")
             .first_delay(POLL_INTERVAL)
             .every(POLL_INTERVAL)
             .quiet();
-        let work = job::from_fn((self, environments), |(source, environments)| async move {
-            source.install_requested(&environments).await
-        });
+        let work = job::from_fn(
+            (self, environments, workdirs),
+            |(source, environments, workdirs)| async move { source.install_requested(&environments, &workdirs).await },
+        );
         tasks.spawn_job(job, work);
     }
 
     /// A failed installation is the plugin's state, which its tenant sees. It does not fail the round.
-    async fn install_requested(&self, environments: &PluginEnvironments) -> Result<(), StoreError> {
+    async fn install_requested(
+        &self,
+        environments: &PluginEnvironments,
+        workdirs: &Workdirs,
+    ) -> Result<(), job::RoundError> {
         if !self.store.may_have_work(WorkKind::PluginInstallations).await {
             return Ok(());
         }
         for plugin in self.store.plugins_pending(&self.manager_name).await? {
-            let id = plugin.id;
-            match progress::allow(progress::LONG_ROUND, environments.install(plugin.into())).await {
+            let wagon: Wagon = plugin.into();
+            let id = wagon.id;
+            workdirs.admit_tenant(&wagon.tenant).await?;
+            match progress::allow(progress::LONG_ROUND, environments.install(wagon)).await {
                 Ok(()) => self.report_state(id, "installed", None).await,
                 Err(error) => self.report_state(id, "error", Some(&error.message)).await,
             }

@@ -38,7 +38,7 @@ pub(super) async fn page(visitor: &Visitor) -> Result<Page, ApiError> {
                 li { div {
                     h2 { "Install the example" }
                     p {
-                        "The example writes a web page to a directory under /tmp on a manager. "
+                        "The example writes a web page to your tenant's own /tmp on a manager. "
                         "It installs in about 1 second."
                     }
                     form.row method="post" data-once { button.main { "Install example" } }

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::sync::Arc;
 
-use conclave_runtime::account::Account;
+use conclave_runtime::account::{Account, AccountError};
 use parking_lot::{Mutex, MutexGuard};
 
-const DEFAULT_TENANT: &str = "default_tenant";
+/// The tenant that cannot be deleted.
+pub const DEFAULT_TENANT: &str = "default_tenant";
 
 /// The accounts that tenants' processes run under.
 #[derive(Debug)]
@@ -83,6 +84,20 @@ impl TenantAccounts {
         let accounts = Arc::clone(self);
         let tenant = tenant.to_owned();
         tokio::task::spawn_blocking(move || accounts.get(&tenant)).await?
+    }
+
+    /// Returns the account that was created for this tenant alone, if one exists. This function blocks.
+    pub(super) fn find_dedicated(&self, tenant: &str) -> io::Result<Option<Account>> {
+        let name = account_name(tenant);
+        let mut configured = self.configured.iter().flat_map(BTreeMap::values);
+        if configured.any(|account| *account == name) {
+            return Ok(None);
+        }
+        match Account::for_children(&name) {
+            Ok(account) => Ok(account.ids().is_some().then_some(account)),
+            Err(AccountError::Unknown(_)) => Ok(None),
+            Err(error) => Err(io::Error::other(error)),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Account>> {

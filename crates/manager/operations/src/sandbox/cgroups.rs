@@ -152,6 +152,15 @@ impl Hierarchy {
         Ok(())
     }
 
+    /// Removes an account's group with its counters. The kernel keeps a group that another node on this machine uses.
+    pub(super) fn remove_group(&self, account: &str, limits: &Limits) -> io::Result<()> {
+        let group = self.limited_group(account, tenant_memory(limits), limits.cpus);
+        match std::fs::remove_dir(group.path) {
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ResourceBusy) => Ok(()),
+            result => result,
+        }
+    }
+
     /// Starts to watch an account's memory, if this is the hierarchy that limits it.
     pub(super) fn watch_memory(&self, account: &str, limits: &Limits) -> Option<MemoryWatch> {
         let memory = tenant_memory(limits);

@@ -46,7 +46,7 @@ impl MemoryWatch {
         );
         let tmpfs_megabytes = self.counter("memory.stat", "shmem").unwrap_or(0) >> 20;
         if tmpfs_megabytes > 0 {
-            text += &format!(", of which its files in a tmpfs such as /tmp use {tmpfs_megabytes} MB");
+            text += &format!(", of which its files in a tmpfs use {tmpfs_megabytes} MB");
         }
         Some(text)
     }

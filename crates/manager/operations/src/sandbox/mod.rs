@@ -12,6 +12,8 @@ pub(crate) mod launcher;
 mod memory_watch;
 pub(crate) mod mounts;
 mod network_mounts;
+mod temporary_dirs;
+mod tenant_processes;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -25,13 +27,18 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
-pub use accounts::TenantAccounts;
+pub use accounts::{DEFAULT_TENANT, TenantAccounts};
 use cgroups::{Cgroup, Controller, Hierarchy};
 pub use delegation::cgroups_need_delegation;
 use file_access::FileAccess;
 pub use file_access::HiddenDirectory;
 use memory_watch::MemoryWatch;
 use mounts::Mounts;
+pub use temporary_dirs::TemporaryDirOptions;
+use temporary_dirs::TemporaryDirs;
+use tenant_processes::TenantProcesses;
+
+use crate::directories::ignore_not_found;
 
 /// Debian reserves this user ID, so no process has it.
 const UNUSED_ID: u32 = 65_533;
@@ -47,7 +54,7 @@ pub struct Limits {
     pub memory: Option<u64>,
     /// The number of processors. By default, busy tenants only get equal shares.
     pub cpus: Option<u32>,
-    /// The size of the deployments' directories, in bytes. The default is half of the file system.
+    /// The size of the deployments' and the temporary directories, in bytes. The default is half of the file system.
     pub disk: Option<u64>,
 }
 
@@ -64,6 +71,8 @@ pub struct SandboxOptions {
     pub limits: Option<Limits>,
     /// The root of the [`crate::Directories`], if operations should see it at Cloudify's paths below `/opt`.
     pub fixed_paths: Option<PathBuf>,
+    /// Set if each tenant should have its own `/tmp` and similar directories.
+    pub temporary_dirs: Option<TemporaryDirOptions>,
 }
 
 /// The protections that this machine provides.
@@ -73,6 +82,7 @@ pub struct Sandboxes {
     mounts: Mounts,
     /// The mount points that lead into the hidden directory, and that must therefore be hidden too.
     hidden_aliases: Vec<PathBuf>,
+    temporary_dirs: Option<TemporaryDirs>,
     hierarchies: Vec<Hierarchy>,
     missing: BTreeMap<&'static str, String>,
 }
@@ -152,6 +162,13 @@ impl Sandboxes {
                 ),
             }
         }
+        let mut temporary_dirs = None;
+        if let Some(options) = &options.temporary_dirs {
+            match TemporaryDirs::detect(options) {
+                Ok(detected) => temporary_dirs = Some(detected),
+                Err(error) => note("temporary_dirs", "tenants share /tmp and similar directories", error),
+            }
+        }
         if let Some(hidden_dir) = &mut options.hidden_dir {
             match mounts::can_hide_processes() {
                 Ok(()) => mounts.hide_processes = true,
@@ -180,6 +197,7 @@ impl Sandboxes {
             options,
             mounts,
             hidden_aliases,
+            temporary_dirs,
             hierarchies,
             missing,
         }
@@ -210,12 +228,48 @@ impl Sandboxes {
         self.mounts.fixed_paths.is_some()
     }
 
-    /// Returns the sandbox of an account. Inside the hidden directory, the account may modify `writable` and read
-    /// `readable`.
+    /// Empties the tenants' `/tmp` and similar directories if the machine has booted since the last call. No operation
+    /// may have started yet. This function blocks.
     ///
     /// # Errors
-    /// Fails if a parent of the hidden directory cannot be listed.
-    pub fn sandbox(&self, account: &Account, writable: Vec<PathBuf>, readable: Vec<PathBuf>) -> io::Result<Sandbox> {
+    /// Fails if a directory cannot be deleted.
+    pub fn clear_after_reboot(&self) -> io::Result<()> {
+        match &self.temporary_dirs {
+            Some(temporary_dirs) => temporary_dirs.clear_after_reboot(),
+            None => Ok(()),
+        }
+    }
+
+    /// Kills all processes of a deleted tenant, and removes its cgroups. This function blocks.
+    ///
+    /// # Errors
+    /// Fails if a process does not exit.
+    pub fn terminate_tenant(&self, tenant: &str) -> io::Result<()> {
+        let dedicated = self.accounts().find_dedicated(tenant)?;
+        let marker = match &self.temporary_dirs {
+            Some(temporary_dirs) => ignore_not_found(temporary_dirs.of_tenant(tenant).marker().canonicalize())?,
+            None => None,
+        };
+        let processes = TenantProcesses {
+            tenant,
+            marker,
+            dedicated_user: dedicated.as_ref().and_then(Account::ids).map(|(user, _)| user),
+        };
+        processes.kill_all()?;
+        if let (Some(account), Some(limits)) = (dedicated, self.limits()) {
+            for hierarchy in &self.hierarchies {
+                hierarchy.remove_group(account.name(), limits)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the sandbox of a tenant. Inside the hidden directory, the tenant may modify `writable` and read
+    /// `readable`. The call blocks unless the tenant's account has been [loaded](TenantAccounts::load).
+    ///
+    /// # Errors
+    /// Fails if the tenant has no account, or a parent of the hidden directory cannot be listed.
+    pub fn sandbox(&self, tenant: &str, writable: Vec<PathBuf>, readable: Vec<PathBuf>) -> io::Result<Sandbox> {
         let hidden_dir = self.options.hidden_dir.as_ref();
         let mut file_access = hidden_dir
             .map(|hidden_dir| hidden_dir.allowed_access(&self.hidden_aliases))
@@ -225,33 +279,38 @@ impl Sandboxes {
             file_access.readable.extend(readable);
         }
         Ok(Sandbox {
-            ids: account.ids(),
+            ids: self.accounts().get(tenant)?.ids(),
             file_access,
-            ..self.for_supervisor(account)
+            ..self.for_supervisor(tenant)?
         })
     }
 
-    /// Returns the sandbox of an account's script supervisor. The supervisor keeps the privileges of this process and
+    /// Returns the sandbox of a tenant's script supervisor. The supervisor keeps the privileges of this process and
     /// drops them for each script.
-    pub(crate) fn for_supervisor(&self, account: &Account) -> Sandbox {
+    pub(crate) fn for_supervisor(&self, tenant: &str) -> io::Result<Sandbox> {
+        let account = &self.accounts().get(tenant)?;
         let limits = self.limits();
         let cgroups = |limits| {
             self.hierarchies
                 .iter()
                 .flat_map(move |hierarchy| hierarchy.groups(account.name(), limits))
         };
-        Sandbox {
+        let mounts = Mounts {
+            temporary_dirs: self.temporary_dirs.as_ref().map(|dirs| dirs.of_tenant(tenant)),
+            ..self.mounts.clone()
+        };
+        Ok(Sandbox {
             launcher: self.options.launcher.clone(),
             ids: None,
             file_access: None,
-            mounts: self.mounts.clone(),
+            mounts,
             cgroups: limits.into_iter().flat_map(cgroups).collect(),
             process_memory: limits.map(|limits| limits.process_memory),
             // The kernel counts all processes of an account, which must not include the manager's.
             processes: limits
                 .filter(|_| account.ids().is_some())
                 .map(|limits| limits.processes),
-        }
+        })
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! It shows the directories of operations at Cloudify's paths, which are the same on every node. Plugins have these
 //! paths built in, and tools such as virtualenv store absolute paths in the files that they create. It also has a
-//! `/proc` that shows only the account's own processes.
+//! `/proc` that shows only the account's own processes, and the tenant's
+//! [temporary directories](super::temporary_dirs).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,6 +13,7 @@ use nix::sched::{CloneFlags, unshare};
 use serde::{Deserialize, Serialize};
 
 use super::file_access::on_temporary_thread;
+use super::temporary_dirs::TemporaryMounts;
 use crate::directories::create_dir_with_mode;
 
 /// The mount point for the root of the [layout](crate::directories).
@@ -24,6 +26,8 @@ pub(super) struct Mounts {
     /// The root of the layout.
     pub(super) fixed_paths: Option<PathBuf>,
     pub(super) hide_processes: bool,
+    #[serde(default)]
+    pub(super) temporary_dirs: Option<TemporaryMounts>,
 }
 
 /// Creates the empty mount points if this process may create a mount namespace, and returns their real paths.
@@ -47,17 +51,25 @@ pub(super) fn can_hide_processes() -> io::Result<()> {
 impl Mounts {
     /// Gives the calling thread these mounts. Processes that it starts inherit them.
     pub(super) fn enter(&self) -> io::Result<()> {
-        if self.fixed_paths.is_some() || self.hide_processes {
+        if self.fixed_paths.is_some() || self.hide_processes || self.temporary_dirs.is_some() {
             new_namespace()?;
         }
         if let Some(root) = &self.fixed_paths {
-            for (source, target) in [(root.clone(), WORK), (root.join("resources"), RESOURCES)] {
-                let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
-                mount(Some(&source), target, None::<&str>, flags, None::<&str>)?;
-            }
+            bind(root, Path::new(WORK))?;
+            bind(&root.join("resources"), Path::new(RESOURCES))?;
+        }
+        if let Some(temporary_dirs) = &self.temporary_dirs {
+            temporary_dirs.enter()?;
         }
         if self.hide_processes { hide_processes() } else { Ok(()) }
     }
+}
+
+/// Shows `source`, with the mounts below it, at `target`.
+pub(super) fn bind(source: &Path, target: &Path) -> io::Result<()> {
+    let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
+    let mounted = mount(Some(source), target, None::<&str>, flags, None::<&str>);
+    mounted.map_err(|error| io::Error::other(format!("cannot mount {}: {error}", target.display())))
 }
 
 /// Mounts a `/proc` that hides the processes of other accounts. Kernels that would apply the option to every `/proc` on
@@ -74,7 +86,7 @@ fn hide_processes() -> io::Result<()> {
 }
 
 /// Gives the calling thread a mount namespace that receives the host's mounts and passes none back.
-fn new_namespace() -> io::Result<()> {
+pub(super) fn new_namespace() -> io::Result<()> {
     let explain = |error| io::Error::other(format!("a mount namespace needs root with CAP_SYS_ADMIN ({error})"));
     unshare(CloneFlags::CLONE_NEWNS).map_err(explain)?;
     let flags = MsFlags::MS_SLAVE | MsFlags::MS_REC;

@@ -1,7 +1,7 @@
 //! The manager's side of the [script supervisor](super::supervisor). It starts and monitors scripts, and never leaves
 //! one orphaned.
 //!
-//! Supervisors are reused for the same account, so running a script only costs the script's own startup.
+//! Supervisors are reused for the same tenant, so running a script only costs the script's own startup.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::Stdio;
@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_runtime::account::Account;
 use futures::{SinkExt, StreamExt};
 use nix::sys::signal::Signal;
 use tokio::io::AsyncWriteExt;
@@ -45,7 +44,7 @@ struct Connection(Framed<UnixStream, LengthDelimitedCodec>);
 /// A handle to a supervisor process.
 #[derive(Debug)]
 struct Supervisor {
-    account: Account,
+    tenant: String,
     connection: Connection,
     stdout: ChildStdout,
     stderr: ChildStderr,
@@ -68,13 +67,8 @@ impl Spawner {
     }
 
     /// Starts a script with this content.
-    pub(crate) async fn spawn(
-        &self,
-        account: &Account,
-        spec: &ScriptSpec,
-        text: Bytes,
-    ) -> std::io::Result<RunningProcess> {
-        let pooled = self.idle.take(|supervisor| supervisor.account == *account);
+    pub(crate) async fn spawn(&self, tenant: &str, spec: &ScriptSpec, text: Bytes) -> std::io::Result<RunningProcess> {
+        let pooled = self.idle.take(|supervisor| supervisor.tenant == tenant);
         if let Some(supervisor) = pooled {
             // If the idle supervisor was killed in the meantime, a new one is started instead of failing the operation.
             match supervisor.run(spec, text.clone()).await {
@@ -83,7 +77,7 @@ impl Spawner {
                 Err(error) => tracing::info!(%error, "an idle script supervisor has exited; starting another"),
             }
         }
-        Supervisor::start(&self.execution_environment, account)?
+        Supervisor::start(&self.execution_environment, tenant)?
             .run(spec, text)
             .await?
     }
@@ -104,18 +98,18 @@ impl Spawner {
 }
 
 impl Supervisor {
-    fn start(execution_environment: &ExecutionEnvironment, account: &Account) -> std::io::Result<Self> {
+    fn start(execution_environment: &ExecutionEnvironment, tenant: &str) -> std::io::Result<Self> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         let mut command = execution_environment
             .sandboxes()
-            .for_supervisor(account)
+            .for_supervisor(tenant)?
             .command(&Program::helper(NAME))?;
         command.stdin(Stdio::from(OwnedFd::from(theirs)));
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         let missing = || std::io::Error::other("a script supervisor was started without output pipes");
         Ok(Self {
-            account: account.clone(),
+            tenant: tenant.to_owned(),
             connection: Connection::new(UnixStream::from_std(ours)?),
             stdout: child.stdout.take().ok_or_else(missing)?,
             stderr: child.stderr.take().ok_or_else(missing)?,

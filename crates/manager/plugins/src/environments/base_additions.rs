@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use conclave_operations::OperationError;
+use conclave_operations::{OperationError, TenantAccounts};
 use conclave_runtime::durable::{self, Durability};
 use conclave_runtime::run_blocking;
 
@@ -49,10 +49,16 @@ impl Inner {
             version: base.version,
             machine: std::env::consts::ARCH.to_owned(),
         };
-        let account = self.account_of(None).await?;
         let sandboxes = &self.options.sandboxes;
-        let mut builder =
-            EnvironmentBuilder::create(&draft, sandboxes, &account, &interpreter, Some(&base), false).await?;
+        let mut builder = EnvironmentBuilder::create(
+            &draft,
+            sandboxes,
+            TenantAccounts::SHARED_CODE,
+            &interpreter,
+            Some(&base),
+            false,
+        )
+        .await?;
         let wheels = self.options.wheels.as_deref();
         builder.install_base(&missing, wheels, &*self.package_source).await?;
         builder.finish(None).await?;

@@ -178,6 +178,14 @@ impl PluginEnvironments {
         self.unlink(&EnvironmentKey::of_upload(plugin))
     }
 
+    /// Removes the environments that only a deleted tenant could use. This function blocks.
+    ///
+    /// # Errors
+    /// Fails if an environment cannot be removed.
+    pub fn remove_tenant(&self, tenant: &str) -> std::io::Result<()> {
+        self.inner.store.unlink_tenant(tenant)
+    }
+
     fn unlink(&self, key: &EnvironmentKey) -> Result<(), OperationError> {
         let store = &self.inner.store;
         store.find(key).map_or(Ok(()), |_| {
@@ -253,7 +261,7 @@ impl Inner {
         account.chown(&home).map_err(recoverable)?;
         Ok(ProgramRunner {
             sandbox: sandboxes
-                .sandbox(&account, vec![home.clone()], Vec::new())
+                .sandbox(TenantAccounts::SHARED_CODE, vec![home.clone()], Vec::new())
                 .map_err(recoverable)?,
             home_dir: home,
             shares_proxy_credentials: false,
@@ -263,8 +271,9 @@ impl Inner {
     /// Returns the sandbox for querying an environment of this tenant, or one that all tenants share. The tenant has
     /// chosen that environment's interpreter.
     async fn runner_of(&self, tenant: Option<&str>) -> Result<ProgramRunner, OperationError> {
-        let account = self.account_of(tenant).await?;
-        let sandbox = self.options.sandboxes.sandbox(&account, Vec::new(), Vec::new());
+        self.account_of(tenant).await?;
+        let tenant = tenant.unwrap_or(TenantAccounts::SHARED_CODE);
+        let sandbox = self.options.sandboxes.sandbox(tenant, Vec::new(), Vec::new());
         Ok(ProgramRunner {
             sandbox: sandbox.map_err(recoverable)?,
             home_dir: "/".into(),
@@ -518,7 +527,7 @@ impl Inner {
         let mut environment_builder = EnvironmentBuilder::create(
             &draft,
             sandboxes,
-            &account,
+            build_tenant,
             &interpreter,
             base.as_ref(),
             runs_tenant_code,

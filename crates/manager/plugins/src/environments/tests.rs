@@ -181,6 +181,7 @@ impl Node {
                 hidden_dir: None,
                 limits: None,
                 fixed_paths: None,
+                temporary_dirs: None,
             })),
             python,
             interpreters: self.interpreters.clone(),

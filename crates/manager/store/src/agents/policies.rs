@@ -1,5 +1,7 @@
 //! Database queries for metrics and policies.
 
+use std::collections::HashMap;
+
 use conclave_model::{DeploymentId, NodeInstanceId, TenantName};
 use conclave_types::{EventRecord, ExecutionId};
 use serde_json::Value;
@@ -74,6 +76,13 @@ impl Store {
             )
             .await?;
         Ok(row.ok_or_else(|| StoreError::not_found("Tenant", tenant))?.get(0))
+    }
+
+    /// Returns the [unique key](Self::tenant_unique_key) of each of these tenants that exists, by its name.
+    pub async fn tenant_unique_keys(&self, tenants: &[&str]) -> Result<HashMap<String, String>, StoreError> {
+        let sql = format!("SELECT name, {TENANT_KEY} FROM tenants t WHERE name = ANY($1)");
+        let rows = self.client().await?.read(&sql, &[&tenants]).await?;
+        Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 
     /// Finds the instance that a metric point refers to, in the tenant of the agent whose account is `sender`.

@@ -90,6 +90,7 @@ impl Node {
             store: database.store().await,
             directories: Arc::new(directories),
             cache_bytes: u64::MAX,
+            release_tenant: Box::new(|_| Ok(())),
             tenant_bytes,
         };
         Self {

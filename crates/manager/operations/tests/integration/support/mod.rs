@@ -76,6 +76,7 @@ pub fn execution_environment_options(
         }),
         limits: Some(LIMITS),
         fixed_paths: None,
+        temporary_dirs: None,
     };
     configure(&mut sandboxes);
     ExecutionEnvironmentOptions {
