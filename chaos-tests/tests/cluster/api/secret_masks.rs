@@ -182,13 +182,13 @@ async fn deployments_of_earlier_releases_stay_masked_and_get_their_own_mask() {
     // The constraint keeps the records incomplete, so only the tenant's mask hides the value.
     let remove_records = "DELETE FROM used_secrets; DELETE FROM execution_secrets;
         ALTER TABLE used_secrets ADD CONSTRAINT broken CHECK (false);
-        UPDATE deployments SET has_complete_mask = false";
+        DELETE FROM complete_masks";
     sql(&test, remove_records).await;
     assert_eq!(dsn(&viewer, "old").await, "db://********@localhost");
 
     sql(&test, "ALTER TABLE used_secrets DROP CONSTRAINT broken").await;
     assert_eq!(dsn(&viewer, "old").await, "db://********@localhost");
-    wait_until(&test, "(SELECT has_complete_mask FROM deployments)").await;
+    wait_until(&test, "EXISTS (SELECT FROM complete_masks)").await;
     admin
         .send("PATCH /secrets/password", json!({"value": "localhost"}))
         .await;
@@ -200,11 +200,12 @@ async fn deployments_of_earlier_releases_stay_masked_and_get_their_own_mask() {
         .send("PUT /secrets/later", json!({"value": "hidden-later"}))
         .await;
     create_and_run(&manager, "new", shell(STORE, json!({"get_secret": "later"}))).await;
-    assert_eq!(dsn(&viewer, "new").await, "db://hidden-later@localhost");
+    let user = member(&test, "other", "user").await;
+    assert_eq!(dsn(&user, "new").await, "db://hidden-later@localhost");
     manager
         .send("PATCH /secrets/later", json!({"is_hidden_value": true}))
         .await;
-    assert_eq!(dsn(&viewer, "new").await, "db://********@localhost");
+    assert_eq!(dsn(&user, "new").await, "db://********@localhost");
     assert_eq!(dsn(&manager, "new").await, "db://hidden-later@localhost");
 }
 
@@ -284,7 +285,7 @@ async fn outputs_and_capabilities_mask_runtime_properties_for_their_reader() {
         assert_eq!(response["payload"]["dsn"], expected);
     }
     let labelled = json!({"blueprint_id": "consumer", "inputs": {"label": call}});
-    user.assert_rejected("PUT /deployments/labelled", labelled, &["hidden secret"])
+    user.assert_rejected("PUT /deployments/labelled", labelled, &["cannot contain a secret"])
         .await;
 }
 
@@ -420,11 +421,11 @@ async fn inputs_parameters_tokens_and_encodings_show_no_secret() {
         .await;
     admin
         .send(
-            "PUT /secrets/public",
-            json!({"value": "published", "is_hidden_value": true}),
+            "PUT /secrets/named",
+            json!({"value": "in an output", "is_hidden_value": true}),
         )
         .await;
-    let outputs = "  given: {value: {concat: [a, {get_input: given}]}}\n  named: {value: {get_secret: public}}\n";
+    let outputs = "  given: {value: {concat: [a, {get_input: given}]}}\n  named: {value: {get_secret: named}}\n";
     admin.upload("app", &format!("{BLUEPRINT}{outputs}"), FILES).await;
     create_and_run(&admin, "early", shell(STORE, password.clone())).await;
     admin
@@ -437,10 +438,11 @@ async fn inputs_parameters_tokens_and_encodings_show_no_secret() {
             json!({"blueprint_id": "app", "inputs": {"given": password}}),
         )
         .await;
-    let shown = viewer.get("/deployments/app/outputs").await["outputs"].take();
+    let user = member(&test, "default_tenant", "user").await;
+    let shown = user.get("/deployments/app/outputs").await["outputs"].take();
     assert_eq!(
         (&shown["given"], &shown["named"]),
-        (&json!("a********"), &json!("published"))
+        (&json!("a********"), &json!("********"))
     );
     assert!(admin.get("/deployments/app/outputs").await.to_string().contains(MARKER));
 
@@ -477,5 +479,5 @@ client.executions.start('receiver', 'execute_operation', {'operation': 'test.run
 
     // This deployment had used the secret before it was hidden.
     admin.send("DELETE /secrets/password", json!({})).await;
-    assert_eq!(dsn(&viewer, "early").await, "db://********@localhost");
+    assert_eq!(dsn(&user, "early").await, "db://********@localhost");
 }

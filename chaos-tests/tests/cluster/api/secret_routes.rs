@@ -1,4 +1,4 @@
-//! Passes a hidden secret along every route that a value can travel, and then looks for it in everything that a user
+//! Passes a secret along every route that a value can travel, and then looks for it in everything that a user
 //! can read. The requests come from the OpenAPI document, so a new field or route is covered without a change here.
 
 use std::collections::BTreeSet;
@@ -12,6 +12,7 @@ use super::atomic_requests::{sql, wait_until};
 use super::every_route::{
     DEPLOYMENT, PASSWORD, Request, Streams, create_objects, member, requests, running_execution, send,
 };
+use super::secret_readers::UPLOADS_CODE;
 use super::webhooks::allow_receiver;
 use crate::console::browser::Browser;
 
@@ -36,6 +37,7 @@ groups: {all: {members: [client], policies: {one: {type: own, properties: {given
 resource_tags: {given: *value}
 outputs:
   inserted: {value: *value}
+  named: {value: {get_secret: carried}}
   late: {value: {get_attribute: [web_server, password]}}
 capabilities: {inserted: {value: {concat: [a, *value]}}}
 "#;
@@ -108,19 +110,29 @@ async fn send_everywhere(test: &TestCluster, execution: &Api, requests: &[Reques
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_reader_sees_a_secret_whichever_route_it_has_taken() {
+async fn no_other_uploader_sees_a_hidden_secret_whichever_route_it_has_taken() {
+    search_all_routes(true, &["user"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_role_that_cannot_upload_code_sees_any_secret_whichever_route_it_has_taken() {
+    search_all_routes(false, &["viewer", "operations", "manager"]).await;
+}
+
+/// The role `manager` stands for a changed role: it keeps all permissions except those that upload code.
+async fn search_all_routes(is_hidden: bool, roles: &[&str]) {
     let test = TestCluster::in_process_with(1, allow_receiver(Map::new())).await;
     let admin = test.api(1);
     let mut readers = Vec::new();
-    for role in ["viewer", "operations", "user"] {
+    for &role in roles {
         readers.push((role, member(&test, "default_tenant", role).await));
     }
     let chat = Receiver::start();
     let webhook = json!({"url": chat.url(""), "events": ["execution.failed"]});
     admin.send("PUT /webhooks/chat", webhook).await;
     let requests = requests(&admin, &create_objects(&admin, "tenant").await).await;
-    let hidden = json!({"value": SECRET, "is_hidden_value": true});
-    admin.send("PUT /secrets/carried", hidden).await;
+    let secret = json!({"value": SECRET, "is_hidden_value": is_hidden});
+    admin.send("PUT /secrets/carried", secret).await;
     let (waiting, client) = running_execution(&admin).await;
     let execution = Api(client);
     assert_eq!(execution.get("/secrets/carried").await["value"], SECRET);
@@ -129,7 +141,7 @@ async fn no_reader_sees_a_secret_whichever_route_it_has_taken() {
     for route in ["POST /executions parameters", "POST /deployment-modifications context"] {
         assert!(accepted.contains(route), "{accepted:#?}");
     }
-    let streams = Streams::open(&test, "default_tenant-viewer").await;
+    let streams = Streams::open(&test, &format!("default_tenant-{}", roles[0])).await;
     let inputs = json!({"password": SECRET});
     let update = format!("POST /deployment-updates/{DEPLOYMENT}/update/initiate");
     admin.upload("carrier", BLUEPRINT, &[("fail.sh", SCRIPT)]).await;
@@ -139,7 +151,10 @@ async fn no_reader_sees_a_secret_whichever_route_it_has_taken() {
     execution
         .send(&update, json!({"inputs": inputs, "preview": true}))
         .await;
-    admin.send("DELETE /secrets/carried", Value::Null).await;
+    for permission in UPLOADS_CODE {
+        let revocation = format!("DELETE /permissions/manager/{permission}");
+        admin.send(&revocation, Value::Null).await;
+    }
     let stop = format!("POST /executions/{}", waiting.as_str().unwrap());
     admin.send(&stop, json!({"action": "kill"})).await;
     admin.finish(&waiting).await;
@@ -158,7 +173,10 @@ async fn no_reader_sees_a_secret_whichever_route_it_has_taken() {
     for (role, reader) in &readers {
         for request in requests.iter().filter(is_read) {
             let mut of_carrier = request.clone();
-            of_carrier.url = request.url.replace(DEPLOYMENT, "carrier");
+            of_carrier.url = request
+                .url
+                .replace(DEPLOYMENT, "carrier")
+                .replace("db_password", "carried");
             of_carrier.body = serde_json::from_str(&request.body.to_string().replace(DEPLOYMENT, "carrier")).unwrap();
             let mut evaluated = of_carrier.clone();
             evaluated.url += if request.url.contains('?') { "&" } else { "?" };
@@ -184,7 +202,7 @@ async fn no_reader_sees_a_secret_whichever_route_it_has_taken() {
         assert_no_secret(&public.unwrap().to_string());
     }
 
-    let (_, user) = &readers[2];
+    let (_, user) = readers.last().unwrap();
     let shown = user.get("/deployments/carrier?_include=inputs").await;
     assert_eq!(shown, json!({"inputs": {"password": "********"}}));
     let write_back = "POST /deployment-updates/carrier/update/initiate";

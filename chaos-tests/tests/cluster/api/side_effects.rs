@@ -12,7 +12,7 @@ const EMPTY: &str = "node_templates: {node: {type: cloudify.nodes.Root}}";
 const UPPER: &str = "capabilities: {position: {value: {string_find: [{string_upper: {get_input: url}}, UE]}}}";
 const TENANT: &str = "default_tenant";
 
-async fn file_status(api: &Api, method: &str, name: &str, bytes: usize) -> u16 {
+pub(super) async fn file_status(api: &Api, method: &str, name: &str, bytes: usize) -> u16 {
     let path = format!("/resources/deployments/default_tenant/{name}");
     let body = vec![b'x'; bytes];
     let response = api.0.call(method, &path, body.into(), Duration::from_secs(60)).await;
@@ -177,7 +177,7 @@ async fn a_component_passes_references_to_secrets_and_its_visibility_to_its_chil
     owner.upload("named", &format!("{named}\n{EMPTY}"), &[]).await;
     let request = json!({"blueprint_id": "named", "inputs": {"name": {"get_secret": "key"}}});
     owner
-        .assert_rejected("PUT /deployments/named", request, &["hidden secret"])
+        .assert_rejected("PUT /deployments/named", request, &["cannot contain a secret"])
         .await;
 }
 

@@ -27,6 +27,6 @@ pub use lifecycle::AgentLifecycleStep;
 pub use liveness::unreachable_reason;
 pub use manager::{AgentManager, AgentManagerOptions};
 pub use networks::AgentNetworks;
-pub use registration::{TokenAccess, fill_install_tokens};
+pub use registration::{TokenAccess, fill_install_tokens, unprefixed_passwords};
 pub use roster::AgentRoster;
 pub use sessions::authority_fingerprints;

@@ -9,7 +9,7 @@ use conclave_model::{DeploymentId, TenantName};
 use conclave_secrets::{SecretError, Secrets};
 use conclave_store::Store;
 use conclave_store::{AgentRow, EncryptedValueKind, EncryptedValueLocation, ObjectAuthority, retry_on_unavailable};
-use conclave_types::InstallToken;
+use conclave_types::{InstallToken, execution_token};
 use uuid::Uuid;
 
 use crate::{AgentConfig, AgentManager, AgentManagerError};
@@ -47,6 +47,32 @@ pub(crate) async fn stored_settings(secrets: &Secrets, agent: &AgentRow) -> Resu
             agent.name
         ))
     })
+}
+
+/// Returns the passwords of a deployment's agents that no mask recognizes by their form, because version 0.5 or an
+/// earlier one has created them.
+///
+/// # Errors
+/// Fails if the database or the encryption keys are unavailable.
+pub async fn unprefixed_passwords(
+    store: &Store,
+    secrets: &Secrets,
+    tenant: &TenantName,
+    deployment: &DeploymentId,
+) -> Result<Vec<String>, AgentManagerError> {
+    let mut passwords = Vec::new();
+    for agent in store.agents_of_deployment(tenant, deployment).await? {
+        let settings = match stored_settings(secrets, &agent).await {
+            // A snapshot has brought the agent from a cluster with other keys, so only its host knows its password.
+            Err(AgentManagerError::Secret(SecretError::Unreadable(_))) => continue,
+            settings => settings?,
+        };
+        let password = settings.broker_pass.expose();
+        if !password.starts_with(execution_token::PREFIX) {
+            passwords.push(password.to_owned());
+        }
+    }
+    Ok(passwords)
 }
 
 /// What a reader gets of the install tokens of one tenant's agents.

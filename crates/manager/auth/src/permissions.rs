@@ -295,6 +295,14 @@ permissions! {
 }
 
 impl Permission {
+    /// The permissions with which a user brings code into a tenant. That code can print the tenant's secrets, so only
+    /// the holders of one of these permissions see the values of secrets.
+    pub const UPLOADS_CODE: [Self; 3] = [
+        Self::BlueprintUpload,
+        Self::PluginUpload,
+        Self::ExecutionOperationInputs,
+    ];
+
     /// Returns the permission with this name in the API.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {

@@ -68,7 +68,7 @@ pub use availability::violated_availability_rule;
 pub use conclave_operations::{component, property_limit};
 pub use conclave_workflow::{ChildWorkflow, PendingChanges};
 pub use create::StartExecutionRequest;
-pub use data::{Audience, ChildValue, DataError, DeploymentData, Evaluated, Section};
+pub use data::{Audience, ChildValue, DataError, DeploymentData, Evaluated, Recipient, Section};
 pub use error::{StartError, UpdateError};
 pub use groups::ExecutionGroupRequest;
 pub use handle::{Executor, ExecutorOptions};

@@ -5,12 +5,12 @@
 use std::sync::Arc;
 
 use conclave_blueprint::functions::EvaluationContext;
-use conclave_executor::{DeploymentData, Section};
+use conclave_executor::{DeploymentData, PropertyMasks, Section};
 use conclave_net::ClusterKey;
 use conclave_secrets::{SecretError, Secrets, SettingsStore};
 use conclave_store::{
-    ClaimedExecution, GroupChange, GroupMembers, InstancePatch, NewBlueprint, NewDeployment, NewInstance, NewNode,
-    Store, StoreError, TenantUser, Visibility,
+    AgentRow, ClaimedExecution, EncryptedValueKind, EncryptedValueLocation, GroupChange, GroupMembers, InstancePatch,
+    MaskSubject, NewBlueprint, NewDeployment, NewInstance, NewNode, Store, StoreError, TenantUser, Visibility,
 };
 use conclave_testkit_store::TestDatabase;
 use conclave_testkit_store::fixtures::new_deployment;
@@ -295,4 +295,44 @@ async fn functions_read_their_deployment_and_others() {
         assert_eq!(found.is_ok(), is_visible, "{user} {id}");
         assert!(is_visible || matches!(found, Err(StoreError::NotFound(_))));
     }
+}
+
+#[tokio::test]
+async fn an_older_deployment_masks_the_password_of_an_agent_from_version_0_5() {
+    const PASSWORD: &str = "k3VqT8mZr1XwLp0aYc7NfB2sHd9GuE4j";
+    let server = TestDatabase::create().await;
+    let store = store(&server).await;
+    deploy(&store, TENANT, "env", Visibility::TENANT, json!({})).await;
+    let keys = Arc::new(Keys::default());
+    let secrets = Secrets::new(store.clone(), keys, ClusterKey::generate().unwrap());
+    let settings = json!({
+        "name": "old", "deployment_id": "env", "queue": "agent-old", "broker_pass": PASSWORD, "service_name": "old",
+        "max_workers": 1, "heartbeat": 30, "extra_env": {}, "log_level": "info", "log_max_bytes": 1,
+        "log_max_history": 1,
+    });
+    let location = EncryptedValueLocation {
+        kind: EncryptedValueKind::AgentSettings,
+        tenant: TENANT.into(),
+        name: "old".into(),
+    };
+    let agent = AgentRow {
+        name: "old".into(),
+        host: "host_env1".into(),
+        queue: "agent-old".into(),
+        settings: secrets.encrypt(&location, &settings.to_string()).await.unwrap(),
+        state: "started".into(),
+        install_method: "remote".into(),
+        heartbeat: 30,
+        ..AgentRow::default()
+    };
+    let deployment = proofs::object::<conclave_model::DeploymentId>(TENANT, "env");
+    store.agent_put(&deployment, &"env".into(), &agent).await.unwrap();
+    let database = server.connect().await;
+    database.batch_execute("DELETE FROM complete_masks").await.unwrap();
+
+    let subject = MaskSubject::Deployment(TENANT.into(), "env".into());
+    let mask = PropertyMasks::new(&store, &secrets, None).load(&subject).await.unwrap();
+    let mut printed = json!(format!("agent-old:{PASSWORD}"));
+    mask.apply(&mut printed);
+    assert_eq!(printed, "agent-old:********");
 }

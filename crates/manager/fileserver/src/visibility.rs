@@ -105,6 +105,10 @@ impl FileServer {
         // Plugins store secrets in a deployment's files.
         if resource == Resource::DEPLOYMENTS && !principal.is_execution_in(tenant) {
             principal.authorize(Permission::DeploymentFilesGet, Some(tenant))?;
+            if !principal.can_upload_code(tenant) {
+                let reason = "only a user who may upload code can access the files of deployments";
+                return Err(conclave_auth::AuthError::Forbidden(reason.into()).into());
+            }
         }
         let scope = TenantScope::VisibleTo {
             tenants: allowed.iter().map(|()| tenant.to_owned()).collect(),

@@ -149,6 +149,7 @@ impl Session {
         let reader = self.reader()?;
         let visibility = self.visibility(&options.visibility)?;
         let mut labels = Labels::from_request(&options.labels)?;
+        self.reject_secrets_in("labels", &labels.free_values(), None).await?;
         let main_file_name = non_empty(options.application_file_name).unwrap_or_else(|| "blueprint.yaml".into());
         let work_dir = self.create_work_dir()?;
         let archive = archive.to_owned();

@@ -65,7 +65,10 @@ impl Session {
         };
         if let Some(labels) = &request.labels {
             let current = self.read::<Blueprint>(&id).await?.labels;
-            change.labels = Some(Labels::from_request(labels)?.replace_stored(current, self.username()));
+            let labels = Labels::from_request(labels)?;
+            let added = labels.clone().without(&current);
+            self.reject_secrets_in("labels", &added.free_values(), None).await?;
+            change.labels = Some(labels.replace_stored(current, self.username()));
         } else if change.description.is_none() && change.visibility.is_none() && change.creator.is_none() {
             return Err(Error::bad_request(
                 "one of labels, description, creator, visibility is required",

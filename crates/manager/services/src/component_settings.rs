@@ -1,6 +1,8 @@
 //! Evaluates the settings of a component for the preview of an update, and finds the inputs that may still change.
 
-use conclave_blueprint::functions::{Call, EvaluationContext, FunctionName, call, contains_calls, is_call};
+use conclave_blueprint::functions::{
+    Call, EvaluationContext, FunctionName, call, contains_calls, is_call, redact_secrets,
+};
 use conclave_blueprint::{Text, Value as PlanValue};
 use conclave_executor::component::{ComponentRecord, DeploymentConfig, ResourceConfig, parse_or_default};
 use conclave_executor::{DataError, DeploymentData, PlannedComponent};
@@ -107,7 +109,7 @@ impl<'w> Evaluator<'w> {
         }
     }
 
-    /// Returns a component's settings, or `None` if its blueprint or ID cannot be evaluated yet.
+    /// Returns a component's settings, or `None` if its blueprint or ID cannot be evaluated yet, or shows a secret.
     pub(crate) async fn settings(
         mut self,
         component: &PlannedComponent,
@@ -131,10 +133,17 @@ impl<'w> Evaluator<'w> {
         };
         let created_id = component.record.as_ref().and_then(ComponentRecord::child_id);
         let declared_id = identity.child_id.as_str().filter(|id| !id.is_empty());
+        let is_adopted = PlanValue::from(&identity.is_adopted).is_truthy();
+        // The preview would show the ID. The creation of such a child is refused.
+        let has_secret =
+            |id: &str| !resource_config.to_string().contains(id) && redact_secrets(id, self.secret_values) != id;
+        if created_id.is_none() && !is_adopted && declared_id.is_some_and(has_secret) {
+            return Ok(None);
+        }
         let mut settings = Settings {
             blueprint: identity.blueprint,
             child_id: created_id.or(declared_id).unwrap_or(&component.instance_id).into(),
-            is_adopted: PlanValue::from(&identity.is_adopted).is_truthy(),
+            is_adopted,
             inputs: JsonObject::default(),
             unknown_inputs: Vec::new(),
             volatile_inputs: Vec::new(),

@@ -55,7 +55,7 @@ impl Session {
         let values: Value = new.iter().map(free_form).collect();
         match &source {
             Some(source) => self.record_sent_secrets(source.id(), &values).await?,
-            None => self.reject_protected_secrets("external_source", &values).await?,
+            None => self.reject_secrets_in("external_source", &values, None).await?,
         }
         let ids = self
             .store

@@ -259,6 +259,10 @@ impl DeploymentFactory {
             Some(name) => name.clone(),
             None => derived_name(id, declared.display_name)?,
         };
+        let names = json!([id, name, labels.clone().without(group_labels).free_values()]);
+        service
+            .reject_secrets_in("id, display_name or labels", &names, Some(&self.blueprint))
+            .await?;
         let private_owner = service.owner_of_private_parent(&labels).await?;
         let has_workflow = |name: &str| planned.plan.workflows.contains_key(name);
         let labels = labels.created_by(username);
@@ -333,7 +337,7 @@ pub(crate) async fn evaluate_public_fields(
     let evaluated = data.evaluate_for_storage(&declared).await?;
     if evaluated.is_protected {
         return Err(Error::bad_request(
-            "labels and display_name cannot contain a private or hidden secret, because all readers see them",
+            "labels and display_name cannot contain a secret, because all readers see them",
         ));
     }
     Ok(evaluated.value)

@@ -33,10 +33,12 @@ impl Session {
     ) -> Result<DeploymentGroup> {
         check_count(&request.new_deployments)?;
         let default_inputs = request.default_inputs.values().cloned().collect();
-        self.reject_protected_secrets("default_inputs", &default_inputs).await?;
+        self.reject_secrets_in("default_inputs", &default_inputs, None).await?;
+        self.authorize_string_functions("default_inputs", &request.default_inputs)?;
         let labels = request.labels.as_deref().map(Labels::from_request).transpose()?;
         if let Some(labels) = &labels {
             self.check_parents(labels).await?;
+            self.reject_secrets_in("labels", &labels.free_values(), None).await?;
         }
         let change = GroupChange {
             visibility: self.visibility(&request.visibility)?,
@@ -163,6 +165,9 @@ impl Session {
     async fn create_members(&self, id: &DeploymentGroupId, new: Vec<NewGroupMember>) -> Result<()> {
         if new.is_empty() {
             return Ok(());
+        }
+        for member in &new {
+            self.authorize_string_functions("inputs", &member.settings.inputs)?;
         }
         let target = self.modifiable(id).await?;
         let group: DeploymentGroup = self.read(id).await?;

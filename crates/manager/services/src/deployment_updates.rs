@@ -128,6 +128,8 @@ impl Session {
         }
         self.reject_masked_values(&deployment, "inputs", &parameters.inputs)
             .await?;
+        let is_changed = |(name, value): &(&String, &serde_json::Value)| current.inputs.get(*name) != Some(*value);
+        self.authorize_string_functions("inputs", parameters.inputs.iter().filter(is_changed))?;
         if !parameters.reinstall_list.is_empty() {
             let instances = self
                 .store
@@ -211,6 +213,11 @@ impl Session {
         let given = self.store.given_record_get(tenant, &current.id).await?.values;
         let changes = declared_labels::changes(self, current, &given, [&old, &new]).await?;
         self.check_parents(&changes.added).await?;
+        let rename = declared_name::change(self, current, &given, [&old, &new]).await?;
+        let new_name = rename.as_ref().map(|rename| &rename.to);
+        let names = serde_json::json!([new_name, changes.added.free_values()]);
+        self.reject_secrets_in("display_name or labels", &names, Some(&new.info.blueprint.id))
+            .await?;
         let labels = changes.added.created_by(self.username());
         self.store
             .deployment_parents_check(tenant, &current.id, &labels)
@@ -222,7 +229,7 @@ impl Session {
             labels,
             former_labels: changes.removed,
             given_labels: changes.given,
-            rename: declared_name::change(self, current, &given, [&old, &new]).await?,
+            rename,
             schedules,
             former_schedules,
         })

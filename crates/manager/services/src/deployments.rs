@@ -51,6 +51,7 @@ impl Session {
 
     pub async fn deployment_create(&self, id: New<DeploymentId>, request: CreateDeployment) -> Result<Deployment> {
         let visibility = self.visibility(&request.visibility)?.unwrap_or_default();
+        self.authorize_string_functions("inputs", &request.settings.inputs)?;
         let session = self.clone();
         let factory = self.deployment_factory(&request.blueprint_id).await?;
         // The time grows with the size of the plan, so this work must not run on a shared worker thread.
@@ -83,13 +84,17 @@ impl Session {
             } else if let Some(requested) = &request.labels {
                 change.ends_protection = Labels::request_ends_protection(requested)?;
             }
-            self.check_parents(&labels.clone().without(&current)).await?;
+            let added = labels.clone().without(&current);
+            self.check_parents(&added).await?;
+            self.reject_secrets_in("labels", &added.free_values(), None).await?;
             change.labels = Some(labels.replace_stored(current, self.username()));
         } else if change.display_name.is_none() && change.creator.is_none() {
             return Err(Error::bad_request(
                 "one of deletion_protection, labels, display_name, creator is required",
             ));
         }
+        self.reject_secrets_in("display_name", &change.display_name.clone().into(), None)
+            .await?;
         self.store.deployment_change(&target, &change).await?;
         self.deployment(&id).await
     }

@@ -46,8 +46,8 @@ impl LoadedDeployments {
 }
 
 impl Session {
-    fn published_audience(&self) -> Audience {
-        Audience::Published(Arc::new(self.principal.clone()))
+    fn section_audience(&self) -> Audience {
+        Audience::SectionReader(Arc::new(self.clone()))
     }
 
     async fn deployment_data(&self, id: &DeploymentId, audience: Audience) -> Result<DeploymentData> {
@@ -58,7 +58,7 @@ impl Session {
 
     pub async fn deployment_outputs(&self, deployment_id: DeploymentId) -> Result<DeploymentOutputs> {
         let outputs = self
-            .deployment_data(&deployment_id, self.published_audience())
+            .deployment_data(&deployment_id, self.section_audience())
             .await?
             .section(Section::Outputs)
             .await?
@@ -68,7 +68,7 @@ impl Session {
 
     pub async fn deployment_capabilities(&self, deployment_id: DeploymentId) -> Result<DeploymentCapabilities> {
         let capabilities = self
-            .deployment_data(&deployment_id, self.published_audience())
+            .deployment_data(&deployment_id, self.section_audience())
             .await?
             .section(Section::Capabilities)
             .await?

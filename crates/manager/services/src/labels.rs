@@ -1,6 +1,7 @@
 //! Labels of blueprints and deployments. Parses them from requests and blueprints, and converts them to the form that
 //! is stored and returned by the API.
 
+use conclave_executor::component::SOURCE_LABEL;
 use conclave_model::stored::DeclaredLabels;
 use conclave_model::{JsonObject, Label};
 use conclave_runtime::clock;
@@ -124,6 +125,12 @@ impl Labels {
 
     pub(crate) fn contains(&self, stored: &Label) -> bool {
         self.0.iter().any(|label| is_same(label, stored))
+    }
+
+    /// Returns the values that could hold a secret. A parent's ID is public, and a digest equals one only by chance.
+    pub(crate) fn free_values(&self) -> Value {
+        let is_free = |(key, _): &&(String, String)| ![PARENT_KEY, SOURCE_LABEL].contains(&key.as_str());
+        self.0.iter().filter(is_free).map(|(_, value)| value.as_str()).collect()
     }
 
     /// Removes the labels that are already in `stored`.

@@ -93,7 +93,9 @@ impl Session {
                 )));
             }
         }
-        Ok(())
+        let written = patch.runtime_properties.iter().filter_map(Value::as_object).flatten();
+        let changed = written.filter(|(name, value)| instance.runtime_properties.get(*name) != Some(*value));
+        self.authorize_string_functions("runtime_properties", changed)
     }
 
     /// Starts a modification for the workflow of a plugin. Built-in workflows call the executor directly.

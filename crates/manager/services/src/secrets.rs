@@ -19,15 +19,6 @@ impl Session {
         Ok(self.store.secret_get(&self.reader()?, key).await?)
     }
 
-    /// Like `can_access_hidden`. The operations of a deployment also have access to the secrets that they created.
-    async fn may_use_hidden(&self, secret: &SecretRow) -> Result<bool> {
-        match &self.principal.execution {
-            _ if self.can_access_hidden(secret) => Ok(true),
-            Some((execution, _)) => Ok(self.store.secret_is_of_deployment(secret, *execution).await?),
-            None => Ok(false),
-        }
-    }
-
     /// Finds a secret that the caller may change or delete.
     async fn modifiable_secret(&self, key: &SecretKey) -> Result<(WritableResource<SecretKey>, SecretRow)> {
         let (target, secret) = self.store.writable_secret(self.writable_tenant()?, key).await?;
@@ -63,7 +54,6 @@ impl Session {
         if self.principal.execution.is_some()
             && let Some(row) = self.secret_row(key).await?
             && row.provider.as_ref().is_none_or(|provider| provider.kind == "local")
-            && row.owner_if_protected().is_some()
         {
             let value = self.secrets.value(&row).await?;
             self.record_for_execution(&row, value.as_deref()).await?;
@@ -77,8 +67,8 @@ impl Session {
             .await?
             .ok_or_else(|| StoreError::not_found("Secret", &key))?;
         let mut found = self.secret_without_value(&key).await?;
-        if (!row.is_hidden || self.may_use_hidden(&row).await?) && !options._skip_value {
-            let content = self.secrets.content(&row).await?;
+        if !options._skip_value && self.may_read_value(&row).await? {
+            let content = self.reveal_secret(&row).await?;
             let is_json = row.schema.is_some() || content.as_ref().is_some_and(|content| content.is_json);
             let value = content.map(|content| content.text);
             self.record_for_execution(&row, value.as_deref()).await?;
@@ -86,6 +76,8 @@ impl Session {
                 Some(text) if is_json => serde_json::from_str(&text).unwrap_or(Value::String(text)),
                 text => text.into(),
             };
+        } else if !options._skip_value {
+            self.revealed.add_withheld(&row);
         }
         // Clients compare the options with those that they have sent, which do not contain the default.
         if let Value::Object(mut stored) = self.provider_options(&row).await? {

@@ -8,7 +8,7 @@ use conclave_model::{
     ExportSecrets, ExportedSecret, ImportSecrets, JsonObject, New, Secret, SecretKey, SecretsImport, Strictness,
     TenantName, non_empty, parse_bool,
 };
-use conclave_secrets::{Passphrase, ProviderOptions, ValueType};
+use conclave_secrets::{Passphrase, ProviderOptions, SecretContent, ValueType};
 use conclave_store::{EncryptedValueKind, ListQuery, NewSecret, ProviderRow, SecretChange, SecretSource, StoreError};
 use conclave_types::Credential;
 use serde::Deserialize;
@@ -19,7 +19,7 @@ use crate::secrets::location;
 use crate::{Error, Result, Session};
 
 impl Session {
-    /// Exports the secrets that match a query. Hidden secrets that the caller may not read are omitted.
+    /// Exports the secrets that match a query. Those whose values the caller may not read are omitted.
     pub async fn secrets_export(
         &self,
         query: &ListQuery,
@@ -35,14 +35,15 @@ impl Session {
         let listed: BTreeMap<_, _> = keys.iter().zip(&listed).collect();
         let mut exported = Vec::new();
         for secret in self.store.secrets_get(&keys).await? {
-            if secret.is_hidden && !self.can_access_hidden(&secret) {
+            if !self.may_read_value(&secret).await? {
                 continue;
             }
             // A value held by a provider is not exported. The importing manager reads it from its own provider.
             let mut value = None;
-            if let Some(ciphertext) = secret.value.as_ref().filter(|_| with_values) {
-                let location = location(EncryptedValueKind::Value, &secret.tenant, &secret.key);
-                let text = self.secrets.decrypt(&location, ciphertext).await?;
+            if with_values
+                && secret.external_provider().is_none()
+                && let Some(SecretContent { text, .. }) = self.reveal_secret(&secret).await?
+            {
                 value = Some(match &passphrase {
                     Some(passphrase) => passphrase.encrypt(&text)?,
                     None => text,

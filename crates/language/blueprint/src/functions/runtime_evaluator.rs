@@ -7,7 +7,7 @@ use super::engine::{CallResult, CallSite, Engine, EvaluationBudget, Scope};
 use super::plan_evaluator::{check_type, reject_unevaluated, unknown_input};
 use super::property;
 use super::python;
-use super::redact::{redact_secrets, secret_parts};
+use super::redact::{MASK, redact_secrets, secret_parts};
 use super::storage::{Storage, StoredInstance};
 use super::value_path;
 use crate::memory_budget::ENTRY_BYTES;
@@ -426,6 +426,8 @@ impl Engine for RuntimeEvaluator<'_> {
                         to_result(value_path::lookup_in_secret(&key, &secret, &[])?)
                     }
                     None => to_result(Value::String(secret)),
+                    // A reader who gets the mask in place of a secret gets it for each part of that secret too.
+                    Some(_) if &*secret == MASK => to_result(Value::String(secret)),
                     Some(path) => to_result(value_path::lookup_in_secret(&key, &secret, path)?),
                 }
             }

@@ -1,4 +1,4 @@
-//! Keeps the secrets in attributes out of the inputs of a component's child, which all of its viewers can read.
+//! Keeps the hidden and private secrets in attributes out of the inputs of a component's child.
 //!
 //! An attribute has no secret that the child could refer to. The component therefore stores such a value as a hidden
 //! secret of its own. A changed value gets a new name, so that the child's update sees a changed input.
@@ -33,7 +33,7 @@ pub struct ChildValue {
 #[derive(Debug, Default, Serialize)]
 pub(super) struct ProtectedSettings {
     child_inputs: ChildValue,
-    /// The entries of `secrets` as every reader may see them. One that differs from the real value must be hidden.
+    /// The entries of `secrets` as every uploader may see them. One that differs from the real value must be hidden.
     public_secrets: Value,
 }
 
@@ -170,8 +170,8 @@ impl DeploymentData {
 
     async fn compare(&self, declared: &Value, context: &EvaluationContext) -> Result<Comparison, DataError> {
         let real = Box::pin(self.keeping_references(declared, context)).await?;
-        let for_readers = self.for_other(self.facts.clone(), Audience::AnyReader, self.depth);
-        let public = match Box::pin(for_readers.keeping_references(declared, context)).await {
+        let for_uploaders = self.for_other(self.facts.clone(), Audience::AnyUploader, self.depth);
+        let public = match Box::pin(for_uploaders.keeping_references(declared, context)).await {
             Ok(public) => public,
             // A function needs the secret's text, so every computed value counts as protected.
             Err(DataError::Value(_)) => declared.clone(),

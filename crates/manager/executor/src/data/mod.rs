@@ -5,6 +5,7 @@
 //! with the data loaded so far and records what is missing. This module then loads that data and repeats the
 //! evaluation. Capabilities recurse through these steps, so the large ones are boxed to keep the stack small.
 
+mod audience;
 mod cache;
 mod call;
 mod child_inputs;
@@ -17,7 +18,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use conclave_agent_manager::{AgentManagerError, TokenAccess, fill_install_tokens};
-use conclave_auth::Principal;
 use conclave_blueprint::functions::{
     EvaluationContext, MASK, Storage, evaluate, evaluate_capabilities, evaluate_outputs, not_found,
 };
@@ -28,13 +28,14 @@ use conclave_secrets::{SecretContent, SecretError, Secrets};
 use conclave_store::InstanceRow;
 use conclave_store::{ClaimedExecution, DeploymentInfo, SecretRow, Store, StoreError, StoredBlueprint, TenantUser};
 use conclave_types::InstallToken;
-use conclave_types::{ExecutionId, OperationId};
+use conclave_types::OperationId;
 use conclave_workflow::{InstalledValues, OperationTask};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 
+pub use self::audience::{Audience, Recipient};
 use self::cache::{DataKey, EvaluationCache, Nodes, installed_nodes, map, nodes};
 pub use self::child_inputs::ChildValue;
 use crate::mask::{SecretValue, remember_deployment};
@@ -62,48 +63,12 @@ struct EvaluatedCapabilities {
     protected: Vec<String>,
 }
 
-/// The recipient of evaluated values. It decides which secrets they may contain.
-#[derive(Clone)]
-pub enum Audience {
-    /// The manager itself, which must not show the values to a user.
-    Manager,
-    /// The reader of outputs or capabilities. A blueprint publishes the secrets that it names there with `get_secret`.
-    /// Other secrets and runtime properties are masked as they are for [`Self::Caller`].
-    Published(Arc<Principal>),
-    /// The operations of an execution. The secrets that they receive join their deployment's mask.
-    Execution(ExecutionId),
-    /// The caller of a request. A secret that the caller may not read is masked before any function receives it.
-    Caller(Arc<Principal>),
-    /// Every user who can see the deployment.
-    AnyReader,
-}
-
-impl Audience {
-    fn execution(&self) -> Option<ExecutionId> {
-        match self {
-            Self::Execution(id) => Some(*id),
-            Self::Caller(principal) | Self::Published(principal) => principal.execution.as_ref().map(|(id, _)| *id),
-            Self::Manager | Self::AnyReader => None,
-        }
-    }
-
-    fn may_read(&self, secret: &SecretRow) -> bool {
-        match self {
-            Self::Manager | Self::Execution(_) => true,
-            Self::Caller(principal) | Self::Published(principal) => {
-                !secret.is_hidden || principal.is_entitled_execution() || principal.can_access_protected(secret)
-            }
-            Self::AnyReader => secret.owner_if_protected().is_none(),
-        }
-    }
-}
-
 /// A value whose functions are evaluated.
 pub struct Evaluated {
     pub value: Value,
     /// The secrets that the value may contain.
     pub secrets: Vec<Text>,
-    /// Whether any of those secrets is private or hidden.
+    /// Whether any of those secrets is private or hidden. For a value to store, also whether it shows any other secret.
     pub is_protected: bool,
 }
 
@@ -234,7 +199,7 @@ impl DeploymentData {
     /// if the value contains one from a runtime property.
     ///
     /// # Errors
-    /// Fails if a function cannot be evaluated or the database cannot be read. The error shows no protected secret.
+    /// Fails if a function cannot be evaluated or the database cannot be read. The error shows no secret.
     pub async fn evaluate_for_storage(&self, value: &Value) -> Result<Evaluated, DataError> {
         let context = EvaluationContext::default();
         let for_readers = self.for_other(self.facts.clone(), Audience::AnyReader, self.depth);
@@ -636,14 +601,14 @@ impl DeploymentData {
     fn secret<'a>(&'a self, row: Option<&'a SecretRow>) -> BoxFuture<'a, Result<LoadedSecret, StoreError>> {
         Box::pin(async move {
             let Some(row) = row else { return Ok(Ok(None)) };
-            if !self.audience.may_read(row) && !self.is_published(row).await? {
+            if !self.audience.may_read(row) {
                 return Ok(Ok(Some(SecretContent {
                     text: MASK.into(),
                     is_json: false,
                 })));
             }
             // One job starts the schedules or heals of all tenants, so it must not wait for each request to time out.
-            if matches!(self.audience, Audience::Manager | Audience::AnyReader)
+            if matches!(self.audience, Audience::Manager | Audience::AnyUploader)
                 && let Some(provider) = row.external_provider()
                 && self.secrets.has_outage(provider)
             {
@@ -654,8 +619,13 @@ impl DeploymentData {
                 return Err(StoreError::ProviderUnavailable(reason));
             }
             // A user who reads outputs or capabilities gets the error in place of the one value.
-            let shows_errors = matches!(&self.audience, Audience::Published(reader) if reader.execution.is_none());
-            match self.secrets.content(row).await {
+            let shows_errors =
+                matches!(self.audience, Audience::SectionReader(_)) && self.audience.execution().is_none();
+            let content = match self.audience.recipient() {
+                Some(recipient) => recipient.reveal(row).await,
+                None => self.secrets.content(row).await,
+            };
+            match content {
                 Ok(None) => Ok(Ok(None)),
                 Ok(Some(value)) => {
                     self.record_secret(SecretValue::of(row, &value.text)).await?;

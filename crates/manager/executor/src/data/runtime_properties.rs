@@ -1,8 +1,8 @@
 //! Evaluates the functions in runtime properties.
 //!
 //! Hosts and users with few permissions can write runtime properties, but the functions in them are evaluated as the
-//! user who runs the next operation. These functions may therefore read only the secrets whose values every member of
-//! the tenant can read anyway.
+//! user who runs the next operation. These functions may therefore not read a hidden or private secret. They can read
+//! the others, because plugins store such references in place of values.
 
 use conclave_blueprint::functions::{EvaluationContext, contains_calls, evaluate};
 use conclave_blueprint::{BlueprintError, ErrorClass, Map as PlanMap, Value as PlanValue};

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use conclave_auth::Principal;
 use conclave_blueprint::{BlueprintError, ErrorClass};
 use conclave_model::Username;
-use conclave_store::{MaskSubject, SecretOrigin, SecretRow, StoreError};
+use conclave_store::{MaskSubject, SecretOrigin, StoreError};
 use futures::future::BoxFuture;
 use serde_json::Value;
 
@@ -27,16 +27,19 @@ impl DeploymentData {
     /// and capabilities, also from another tenant's global deployment.
     pub(super) fn audience_mask(&self) -> BoxFuture<'_, Result<Option<PropertyMask>, StoreError>> {
         Box::pin(async move {
-            let principal = match &self.audience {
-                Audience::Caller(principal) if self.depth == 0 => Some(&**principal),
-                Audience::Caller(user) | Audience::Published(user) if !user.is_entitled_execution() => Some(&**user),
-                Audience::AnyReader => None,
-                _ => return Ok(None),
+            let masks = match &self.audience {
+                Audience::Manager | Audience::Execution(_) => return Ok(None),
+                Audience::AnyReader => PropertyMasks::new(&self.store, &self.secrets, None),
+                Audience::AnyUploader => PropertyMasks::of_protected_secrets(&self.store, &self.secrets),
+                Audience::Caller(recipient) | Audience::SectionReader(recipient) => {
+                    let caller = recipient.principal();
+                    let reads_section = self.depth > 0 || matches!(self.audience, Audience::SectionReader(_));
+                    if caller.sees_all_secrets(&self.facts.tenant) || reads_section && caller.is_entitled_execution() {
+                        return Ok(None);
+                    }
+                    PropertyMasks::new(&self.store, &self.secrets, Some(caller))
+                }
             };
-            if principal.is_some_and(|caller| caller.sees_all_secrets(&self.facts.tenant)) {
-                return Ok(None);
-            }
-            let masks = PropertyMasks::new(&self.store, &self.secrets, principal);
             Ok(Some(masks.load(&self.mask_subject()).await?))
         })
     }
@@ -44,8 +47,8 @@ impl DeploymentData {
     /// Returns the mask for inputs and what they were inserted into. Another execution can have sent a secret there.
     pub(super) async fn declaration_mask(&self) -> Result<Option<PropertyMask>, StoreError> {
         match self.audience {
-            // This audience decides whether a label is rejected, which a word that equals a secret must not cause.
-            Audience::AnyReader => Ok(None),
+            // These audiences decide whether a value is rejected, which a word that equals a secret must not cause.
+            Audience::AnyReader | Audience::AnyUploader => Ok(None),
             _ => self.audience_mask().await,
         }
     }
@@ -93,15 +96,6 @@ impl DeploymentData {
             let error = BlueprintError::new(ErrorClass::FunctionEvaluation, message, "");
             Err(DataError::Value(error))
         })
-    }
-
-    /// Returns whether the audience reads outputs or capabilities, and the blueprint names the secret there.
-    /// The deployment's own declarations cannot tell, because the values of its inputs are inserted into them.
-    pub(super) async fn is_published(&self, secret: &SecretRow) -> Result<bool, StoreError> {
-        match self.audience {
-            Audience::Published(_) => self.store.blueprint_publishes(self.facts.row_id, &secret.key).await,
-            _ => Ok(false),
-        }
     }
 
     pub(super) fn record_secret(&self, value: SecretValue) -> BoxFuture<'_, Result<(), StoreError>> {

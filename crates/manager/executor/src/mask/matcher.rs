@@ -3,6 +3,7 @@
 //! An automaton for whole values would take hundreds of times their size. This one knows only the first bytes of each
 //! pattern, and a binary search compares the rest.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -130,6 +131,15 @@ impl Matcher {
     /// Returns false if [`replace_all`] would find nothing of this matcher in any part of the text.
     pub(super) fn may_match(&self, text: &str) -> bool {
         self.notice.is_some() || text.contains(CUT_MARKER) || self.matches(text).next().is_some()
+    }
+
+    pub(super) fn values(&self) -> HashSet<&SecretValue> {
+        self.secrets.iter().collect()
+    }
+
+    /// Returns the bytes of each match.
+    pub(super) fn parts_in<'m>(&'m self, text: &str) -> impl Iterator<Item = &'m [u8]> {
+        self.matches(text).map(|(_, pattern)| &*pattern.bytes)
     }
 
     /// Returns the index and the value of the secret of each match.

@@ -10,7 +10,7 @@ mod matcher;
 mod properties;
 mod recorder;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use conclave_blueprint::functions::MASK;
@@ -190,6 +190,19 @@ impl DeploymentMask {
         }
         secrets
     }
+
+    /// Returns whether a value contains a part of a secret that does not also occur in `public`.
+    pub(crate) fn would_disclose(&self, value: &Value, public: &Value) -> bool {
+        !self.parts_in(value).is_subset(&self.parts_in(public))
+    }
+
+    fn parts_in(&self, value: &Value) -> HashSet<&[u8]> {
+        let mut parts = HashSet::new();
+        for matcher in &self.matchers {
+            for_each_text(value, &mut |text| parts.extend(matcher.parts_in(text)));
+        }
+        parts
+    }
 }
 
 fn for_each_text(value: &Value, visit: &mut dyn FnMut(&str)) {
@@ -256,6 +269,15 @@ mod tests {
             value,
             json!({MASK: [MASK, MASK, 1_747_110_000, 0.0], "******** (2)": 1})
         );
+    }
+
+    #[test]
+    fn a_word_that_is_public_anyway_discloses_no_secret() {
+        let mask = mask_of(&[r#"{"stage": "prod", "password": "sesame"}"#]);
+        let public = json!({"id": "shop-prod"});
+        assert!(!mask.would_disclose(&json!(["prod-db", "other"]), &public));
+        assert!(mask.would_disclose(&json!(["prod-db", "open sesame"]), &public));
+        assert!(mask.would_disclose(&json!("prod-db"), &Value::Null));
     }
 
     #[test]

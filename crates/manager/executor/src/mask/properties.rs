@@ -26,21 +26,32 @@ pub struct PropertyMask {
 }
 
 impl<'a> PropertyMasks<'a> {
-    /// Without a caller, the masks hide whatever any reader may not see.
+    /// Without a caller, the masks hide every secret.
     pub fn new(store: &'a Store, secrets: &'a Secrets, caller: Option<&'a Principal>) -> Self {
-        let mut filter = MaskFilter {
-            only_protected: true,
-            ..MaskFilter::default()
-        };
+        let mut filter = MaskFilter::default();
         if let Some(user) = caller.filter(|caller| caller.execution.is_none()) {
+            filter.code_tenants = user.tenants();
+            filter.code_tenants.retain(|tenant| user.can_upload_code(tenant));
             filter.reader = Some(user.user.username.clone());
-            filter.managed_tenants = user.tenants();
+            filter.managed_tenants = filter.code_tenants.clone();
             filter
                 .managed_tenants
                 .retain(|tenant| user.authorize(Permission::Administrators, Some(tenant)).is_ok());
         }
         Self {
             caller,
+            loader: MaskLoader::new(store, secrets, filter),
+        }
+    }
+
+    /// Returns the masks that hide only the hidden and private secrets.
+    pub(crate) fn of_protected_secrets(store: &'a Store, secrets: &'a Secrets) -> Self {
+        let filter = MaskFilter {
+            only_protected: true,
+            ..MaskFilter::default()
+        };
+        Self {
+            caller: None,
             loader: MaskLoader::new(store, secrets, filter),
         }
     }

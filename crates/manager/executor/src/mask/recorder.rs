@@ -99,17 +99,22 @@ impl<'a> SecretRecorder<'a> {
         self.record(receiver, &mask.secrets_in(&[value])).await
     }
 
-    /// Returns whether a value contains a hidden or private secret that has reached an execution's deployment.
+    /// Returns whether a value contains a secret that has reached an execution's deployment. A part of a secret that
+    /// also occurs in `public` does not count.
     ///
     /// # Errors
     /// Fails like [`Self::record`].
-    pub async fn contains_protected(self, execution: ExecutionId, value: &Value) -> Result<bool, StoreError> {
+    pub async fn would_disclose(
+        self,
+        execution: ExecutionId,
+        value: &Value,
+        public: &Value,
+    ) -> Result<bool, StoreError> {
         if !may_contain_secret(value) {
             return Ok(false);
         }
         let mask = MaskLoader::load(self.store, self.secrets, &MaskSubject::Execution(execution)).await?;
-        let found = mask.secrets_in(&[value]);
-        Ok(found.iter().any(|secret| secret.origin.owner.is_some()))
+        Ok(mask.would_disclose(value, public))
     }
 
     /// Returns those of the subjects whose secrets an execution can receive: other deployments that have any.

@@ -16,8 +16,7 @@ pub(super) const OBJECTS: &[Exemption] = &[
     },
     Exemption {
         fields: "DeploymentOutputs DeploymentCapabilities EvaluatedFunctions",
-        reason: "Their sources are masked before the evaluation, because a function could disguise a secret, and \
-                 because a blueprint can publish one.",
+        reason: "Their sources are masked before the evaluation, because a function could disguise a secret.",
     },
     Exemption {
         fields: "AffectedInstances NodeType RemainingExecution",
@@ -38,8 +37,8 @@ pub(super) const FIELDS: &[Exemption] = &[
     Exemption {
         fields: "labels labels_to_create labels_to_delete site_name display_name deployment_display_name \
                  deployment_name new_display_name",
-        reason: "Lists are searched by them, and clients write them back. A function cannot put a protected secret \
-                 there.",
+        reason: "Lists are searched by them, and clients write them back. Neither a function nor an execution \
+                 can put a secret there.",
     },
     Exemption {
         fields: "state status status_display action type deployment_status installation_status latest_execution_status \

@@ -2,6 +2,8 @@
 
 mod exemptions;
 mod object_mask;
+mod public_fields;
+mod string_functions;
 
 use std::collections::HashMap;
 
@@ -113,18 +115,6 @@ impl Session {
         if let Some((execution, tenant)) = &self.principal.execution {
             let receiver = MaskSubject::Deployment(tenant.clone(), receiver.clone());
             self.secret_recorder().record_sent(*execution, &receiver, value).await?;
-        }
-        Ok(())
-    }
-
-    /// Rejects a hidden or private secret that an execution sends to an object without a mask.
-    pub(crate) async fn reject_protected_secrets(&self, field: &str, value: &Value) -> Result<()> {
-        if let Some((execution, _)) = &self.principal.execution
-            && self.secret_recorder().contains_protected(*execution, value).await?
-        {
-            return Err(Error::bad_request(format!(
-                "{field}: all users of the tenant could read the hidden or private secret in it; use get_secret"
-            )));
         }
         Ok(())
     }

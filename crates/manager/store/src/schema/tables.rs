@@ -125,6 +125,7 @@ pub const TABLES: &[Table] = &[
     user_data("tokens", Bound::Retention).repaired(&["created_at", "expires_at"]),
     // Runtime properties may contain the former values of secrets for as long as their deployment exists.
     user_data("used_secrets", Bound::Parent),
+    user_data("complete_masks", Bound::Parent),
     user_data("user_group_members", Bound::Objects),
     user_data("user_groups", Bound::Objects),
     user_data("users", Bound::Objects).tolerated(&["locked_until"]),

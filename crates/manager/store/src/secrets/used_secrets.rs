@@ -10,8 +10,6 @@ use crate::{EncryptedValueKind, EncryptedValueLocation, Store, StoreError};
 /// The names under which protected and other values are encrypted.
 const PROTECTED_LOCATION: &str = "used by a deployment";
 const ORDINARY_LOCATION: &str = "ordinary secret of a deployment";
-/// Beyond this total, a value that is neither hidden nor private is masked only in the execution that has read it.
-const MAX_ORDINARY_BYTES: usize = 1 << 20;
 
 /// An object that identifies a deployment, and thereby a mask.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -26,6 +24,9 @@ pub enum MaskSubject {
 pub struct MaskFilter {
     /// Whether only hidden and private values are selected.
     pub only_protected: bool,
+    /// The tenants in which the reader can upload code. In their deployments, the values that are neither hidden nor
+    /// private are omitted. The next two fields apply only there.
+    pub code_tenants: Vec<TenantName>,
     /// The user whose own values are omitted.
     pub reader: Option<Username>,
     /// The tenants whose values are omitted.
@@ -37,7 +38,7 @@ pub struct MaskFilter {
 pub enum MaskSource<'a> {
     /// The values that have reached one deployment.
     Subject(&'a MaskSubject),
-    /// All hidden and private values that may have reached any of a tenant's deployments.
+    /// All values that may have reached any of a tenant's deployments.
     Tenant(&'a TenantName),
 }
 
@@ -100,18 +101,19 @@ impl EncryptedValueLocation {
 }
 
 /// Resolves the JSON list `$1` of subjects to the rows `t`. The subqueries keep every lookup on an index.
-const SUBJECTS: &str = "(SELECT w.position, e.id AS execution, d.row_id, d.id AS deployment, d.has_complete_mask,
+const SUBJECTS: &str = "(SELECT w.position, e.id AS execution, d.row_id, d.id AS deployment,
         coalesce(d.tenant_name, e.tenant_name) AS tenant
     FROM jsonb_array_elements($1::jsonb) WITH ORDINALITY w (subject, position)
     LEFT JOIN LATERAL (SELECT id, tenant_name, deployment_row_id FROM executions
         WHERE id = coalesce((w.subject ->> 'execution')::uuid,
             (SELECT g.execution_id FROM tasks_graphs g WHERE g.id = (w.subject ->> 'graph')::uuid)) LIMIT 1) e ON true
-    LEFT JOIN LATERAL (SELECT row_id, id, tenant_name, has_complete_mask FROM deployments
+    LEFT JOIN LATERAL (SELECT row_id, id, tenant_name FROM deployments
         WHERE row_id = coalesce(e.deployment_row_id, (SELECT n.row_id FROM deployments n
             WHERE n.tenant_name = w.subject ->> 'tenant' AND n.id = w.subject ->> 'deployment')) LIMIT 1) d ON true) t";
-/// Applies the [`MaskFilter`] in `$2` to `$4` to the values `v`.
-const FILTER: &str = "(NOT $2::boolean OR v.owner IS NOT NULL AND v.owner IS DISTINCT FROM $3::text
-    AND coalesce(v.secret_tenant, t.tenant) <> ALL($4::text[]))";
+/// Applies the [`MaskFilter`] in `$2` to `$5` to the values `v`.
+const FILTER: &str = "(NOT $2::boolean OR v.owner IS NOT NULL) AND (t.tenant <> ALL($5::text[])
+    OR v.owner IS NOT NULL AND v.owner IS DISTINCT FROM $3::text
+        AND coalesce(v.secret_tenant, t.tenant) <> ALL($4::text[]))";
 /// Aggregates the values `v` to a [`MaskFingerprint`].
 const FINGERPRINT: &str = "coalesce(sum(length(v.sealed)), 0)::bigint AS bytes, sha256(convert_to(coalesce(string_agg(
     ROW(v.digest, v.owner, v.secret_tenant, v.secret_key)::text, '' ORDER BY v.digest), ''), 'UTF8')) AS hash";
@@ -157,10 +159,10 @@ impl MaskSource<'_> {
                     "SELECT DISTINCT ON (v.digest) v.* FROM (SELECT $1::jsonb ->> 0 AS tenant) t, LATERAL (
                         SELECT encode(substring(c.value FOR 48), 'hex') AS digest, c.value AS sealed,
                             c.tenant_name AS secret_tenant, c.key AS secret_key, c.tenant_name AS location_tenant,
-                            c.key AS location_name, u.username AS owner
+                            c.key AS location_name,
+                            CASE WHEN c.is_hidden_value OR c.visibility = 'private' THEN u.username END AS owner
                         FROM secrets c JOIN users u ON u.id = c.created_by
                         WHERE (c.tenant_name = t.tenant OR c.visibility = 'global') AND c.value IS NOT NULL
-                            AND (c.is_hidden_value OR c.visibility = 'private')
                         UNION ALL SELECT s.digest, s.sealed, s.secret_tenant, s.secret_key, '',
                             '{PROTECTED_LOCATION}', s.owner
                         FROM used_secrets s JOIN deployments d ON d.row_id = s.deployment_row_id
@@ -188,9 +190,13 @@ impl Store {
         filter: &MaskFilter,
     ) -> Result<Vec<tokio_postgres::Row>, StoreError> {
         let managed: Vec<&str> = filter.managed_tenants.iter().map(TenantName::as_str).collect();
+        let with_code: Vec<&str> = filter.code_tenants.iter().map(TenantName::as_str).collect();
         let client = self.client().await?;
         client
-            .read(sql, &[source, &filter.only_protected, &filter.reader, &managed])
+            .read(
+                sql,
+                &[source, &filter.only_protected, &filter.reader, &managed, &with_code],
+            )
             .await
     }
 
@@ -202,7 +208,8 @@ impl Store {
     ) -> Result<Vec<Option<MaskSummary>>, StoreError> {
         let values = subject_values();
         let sql = format!(
-            "SELECT t.tenant, t.deployment, t.has_complete_mask IS NOT FALSE AS is_complete, f.hash, f.bytes
+            "SELECT t.tenant, t.deployment, f.hash, f.bytes, t.row_id IS NULL
+                OR (SELECT true FROM complete_masks c WHERE c.deployment_row_id = t.row_id) IS TRUE AS is_complete
             FROM {SUBJECTS}, LATERAL (SELECT {FINGERPRINT} FROM ({values}) v WHERE {FILTER}) f ORDER BY t.position"
         );
         let subjects: Value = subjects.iter().map(MaskSubject::to_json).collect();
@@ -269,9 +276,7 @@ impl Store {
                     AND secret_key IS NULL AND $6::text IS NOT NULL)
             INSERT INTO used_secrets (deployment_row_id, digest, sealed, owner, is_protected, secret_tenant, secret_key)
             SELECT row_id, $2, $3::bytea, coalesce($4::text, ''), $4::text IS NOT NULL, $5, $6 FROM target
-            WHERE row_id IS NOT NULL AND ($4::text IS NOT NULL OR {MAX_ORDINARY_BYTES} > (
-                SELECT coalesce(sum(length(s.sealed)), 0) FROM used_secrets s
-                WHERE s.deployment_row_id = target.row_id AND NOT s.is_protected))
+            WHERE row_id IS NOT NULL
             ON CONFLICT DO NOTHING"
         );
         let subjects = json!([subject.to_json()]);
@@ -294,16 +299,6 @@ impl Store {
         Ok(())
     }
 
-    /// Returns whether an output or a capability of a deployment's blueprint names a secret in a call of `get_secret`.
-    pub async fn blueprint_publishes(&self, deployment_row: i64, key: &str) -> Result<bool, StoreError> {
-        // The argument is the key, or a list that begins with it. In lax mode, `[0]` accepts both.
-        let sql = "SELECT FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id
-            WHERE d.row_id = $1 AND jsonb_path_exists(jsonb_build_array(b.plan -> 'outputs', b.plan -> 'capabilities'),
-                'lax $.**.get_secret[0] ? (@ == $key)', jsonb_build_object('key', $2::text))";
-        let rows = self.client().await?.read(sql, &[&deployment_row, &key]).await?;
-        Ok(!rows.is_empty())
-    }
-
     /// Returns the stored values of a deployment that may contain unrecorded secrets.
     pub async fn values_with_secrets(&self, subject: &MaskSubject) -> Result<Vec<Value>, StoreError> {
         let sql = format!(
@@ -318,11 +313,12 @@ impl Store {
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
-    /// Notes that all values in a deployment are recorded. It skips a deployment that a request is changing.
+    /// Notes that all values in a deployment are recorded. It skips a deployment that a request has locked.
     pub async fn used_secrets_complete(&self, subject: &MaskSubject) -> Result<(), StoreError> {
         let sql = format!(
-            "UPDATE deployments SET has_complete_mask = true WHERE row_id = (SELECT row_id FROM deployments
-                WHERE row_id = (SELECT t.row_id FROM {SUBJECTS}) FOR NO KEY UPDATE SKIP LOCKED)"
+            "INSERT INTO complete_masks SELECT row_id FROM (SELECT row_id FROM deployments
+                WHERE row_id = (SELECT t.row_id FROM {SUBJECTS}) FOR KEY SHARE SKIP LOCKED) unlocked
+            ON CONFLICT DO NOTHING"
         );
         let subjects = json!([subject.to_json()]);
         self.writer(&Bookkeeping).await?.write(&sql, &[&subjects]).await?;

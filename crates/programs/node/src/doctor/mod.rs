@@ -5,7 +5,6 @@ mod database;
 mod links;
 mod machine;
 mod network;
-mod permissions;
 
 use std::path::Path;
 
@@ -82,9 +81,6 @@ pub async fn examine(config: &NodeConfig, peers: &[String], program: &Path) -> R
     checks.extend(machine::disk(config));
     checks.push(machine::clock());
     checks.extend(machine::sandbox(config, program));
-    if is_running {
-        checks.extend(permissions::deployment_files(config).await);
-    }
     let others = peers
         .iter()
         .filter(|peer| !members.contains(peer))

@@ -9,6 +9,7 @@ WITH inserted AS (
             'created_at', api_time(now()))), true
     FROM deployments, generate_series(FIRST, LAST) n WHERE id = 'app' RETURNING *)
 SELECT row_id, tenant_name, id, created_by, row_id % 4 = 0 AS has_failed FROM inserted;
+INSERT INTO complete_masks SELECT row_id FROM added;
 
 CREATE TEMP TABLE node_copies AS
 SELECT n.*, added.row_id AS owner FROM added, nodes n JOIN deployments d ON d.row_id = n.deployment_row_id

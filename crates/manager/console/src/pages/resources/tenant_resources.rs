@@ -285,7 +285,7 @@ fn new_secret_fields() -> Vec<FormField> {
     let label = "Hide the value from other users, except managers";
     let is_hidden = field("is_hidden_value", "boolean", label)
         .with_default(false)
-        .with_hint("Otherwise every member of the tenant can read it, even a viewer.");
+        .with_hint("Otherwise every member of the tenant who may upload code can read it.");
     let mut fields = secret_fields();
     fields.push(is_hidden);
     fields
