@@ -40,6 +40,9 @@ pub(super) fn next(parameters: &Value, completed: &[Phase]) -> NextAction {
         (true, []) => NextAction::Effect(Effect::FindAbandonedModification),
         (true, [_]) => NextAction::Graph(ABORT_STARTED.into()),
         (true, [_, _]) => NextAction::Effect(Effect::RollBackAbandonedModification),
+        (true, [_, undo, _]) if !undo.ignored_failures.is_empty() => {
+            NextAction::End(GraphOutcome::Failed(describe_leftovers(undo)))
+        }
         _ => next_of_own_modification(parameters, current_stage(parameters, completed)),
     }
 }
@@ -68,8 +71,22 @@ fn next_of_own_modification(parameters: &Value, completed: &[Phase]) -> NextActi
         (GraphOutcome::Failed(_), 0) if may_roll_back && is_growing => graph("rollback"),
         (GraphOutcome::Failed(_), 0) if may_roll_back => NextAction::Effect(Effect::RollBackModification),
         (GraphOutcome::Failed(_), 1) if may_roll_back && is_growing => NextAction::Effect(Effect::RollBackModification),
+        (GraphOutcome::Failed(reason), 2) if !completed[2].ignored_failures.is_empty() => {
+            let leftovers = describe_leftovers(&completed[2]);
+            NextAction::End(GraphOutcome::Failed(format!("{reason}\n{leftovers}")))
+        }
         _ => NextAction::End(main.outcome.clone()),
     }
+}
+
+/// Names the instances that an undone scaling has forgotten although their uninstall has failed. Keeping them would
+/// block the deployment, because a `delete` often fails only for want of the resource that `create` has not made.
+fn describe_leftovers(undo: &Phase) -> String {
+    format!(
+        "The scaling was undone, but the uninstall of these instances failed, so check whether their resources still \
+         exist: {}",
+        Vec::from_iter(undo.ignored_failures.iter().map(String::as_str)).join(", ")
+    )
 }
 
 /// Parses `delta`, which may be a number or a string.
