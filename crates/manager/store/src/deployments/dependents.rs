@@ -131,9 +131,9 @@ const IS_INTERRUPTING: &str =
     "EXISTS (SELECT FROM execution_admissions own WHERE own.execution_id = x.id AND own.respects_dependents)";
 
 /// Returns SQL for whether the source `s` may be about to end its dependency, through its own execution or that of a
-/// deployment which has it as a component. Nothing waits for a deployment that contains the target `t`, or that the
-/// target depends on, because its execution can itself be waiting for the target.
-fn may_leave() -> String {
+/// deployment which has it as a component. Nothing waits for a requester, or for a deployment that contains the target
+/// `t` or that the target depends on, because that execution can itself be waiting for the target.
+fn may_leave(requesters: &str) -> String {
     let with_containers = |name: &str, deployment: &str| {
         format!(
             "{name} (row_id, id) AS (SELECT {deployment}.row_id, {deployment}.id
@@ -151,6 +151,7 @@ fn may_leave() -> String {
                     JOIN inter_deployment_dependencies further ON further.source_row_id = d.row_id)
             SELECT FROM sources JOIN executions x ON x.deployment_row_id = sources.row_id
             WHERE x.status NOT IN {ENDED} AND x.status <> 'scheduled' AND {IS_INTERRUPTING}
+                AND x.id <> ALL({requesters})
                 AND NOT EXISTS (SELECT FROM targets WHERE targets.row_id = sources.row_id)
                 AND NOT EXISTS (SELECT FROM used WHERE used.id = sources.id))",
         with_containers("sources", "s"),
@@ -186,7 +187,7 @@ pub(crate) fn waits_for_dependents() -> String {
         "EXISTS (SELECT FROM execution_admissions admission
             WHERE admission.execution_id = e.id AND admission.respects_dependents
                 AND EXISTS (SELECT {dependencies} AND {} OFFSET 0) OFFSET 0)",
-        may_leave()
+        may_leave("admission.requesters")
     )
 }
 
@@ -306,7 +307,7 @@ impl Interruption<'_> {
                 WHEN s.id IS NULL AND i.tenant_name = t.tenant_name THEN 'EXTERNAL:' || i.external_source::text END,
                 bool_and({})
             {dependencies} GROUP BY 1, 2 ORDER BY 3, min(i.created_at), 1, 2 LIMIT $6",
-            may_leave()
+            may_leave("$4")
         );
         let parameters: [&(dyn ToSql + Sync); 9] = [
             &self.deployment_row,
