@@ -102,13 +102,13 @@ def check_audit(admin):
     changes = found(get_all=True, creator_name="admin")
     for change in [("create", "deployments", "park"), ("update", "deployments", "bed"), ("update", "blueprints", "garden")]:
         assert change in changes, f"{change} in {changes}"
-    (started,) = [name for operation, kind, name in changes if (operation, kind) == ("create", "executions")]
+    (started,) = [name for operation, kind, name in changes if (operation, kind) == ("start execution", "executions")]
     assert admin.next.executions.get(started).deployment_id == "bed-0"
-    latest = admin.next.auditlog.list(size=1, order_by="created_at", desc=True)
+    latest = admin.next.auditlog.list(creator_name="admin", size=1, order_by="created_at", desc=True)
     assert len(latest) == 1 and latest[0]["status"] == 400 and latest.metadata["pagination"]["total"] == len(changes), latest
     assert found(since="2100-01-01") == found(creator_name="nobody") == []
     refused(422, "bad_parameters_error", lambda: admin.next.auditlog.delete(creator_name="admin"))
-    assert admin.next.auditlog.delete(before="2100-01-01").deleted == len(changes) + 1
+    assert admin.next.auditlog.delete(before="2100-01-01", creator_name="admin").deleted == len(changes) + 1
 
 
 async def check_audit_stream(admin):

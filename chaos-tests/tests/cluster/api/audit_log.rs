@@ -1,5 +1,6 @@
 //! The stream of the audit log, and records that the database rejects.
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,8 +13,31 @@ use super::atomic_requests::{BLUEPRINT, create_token, sql, submit_create_and_ins
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Opens the stream that `cfy auditlog list --follow` reads, while a console form waits between its two requests. A
-/// record with the time of the first request, or of the start of the transaction, would precede the stream's position.
+/// Opens the stream that `cfy auditlog list --follow` reads.
+async fn open_stream(test: &TestCluster, token: &str) -> impl BodyExt<Data = Bytes, Error: Debug> + Unpin + use<> {
+    let client = HttpsClient::trusting_file(&test.cluster.ca_file()).unwrap();
+    let request = http::Request::get(format!("{}/api/v3.1/audit/stream", test.cluster.node(1).rest))
+        .header("authentication-token", token)
+        .header("tenant", "default_tenant")
+        .body(Full::new(Bytes::new()))
+        .unwrap();
+    let stream = client.send_streaming(request, TIMEOUT).await.unwrap();
+    assert_eq!(stream.status().as_u16(), 200);
+    stream.into_body()
+}
+
+async fn read_until(mut stream: impl BodyExt<Data = Bytes, Error: Debug> + Unpin, expected: &str) -> String {
+    let mut records = String::new();
+    while !records.contains(expected) {
+        let next = tokio::time::timeout(TIMEOUT, stream.frame()).await;
+        let frame = next.expect(expected).unwrap().unwrap();
+        records.push_str(&String::from_utf8_lossy(frame.data_ref().unwrap()));
+    }
+    records
+}
+
+/// Opens the stream while a console form waits between its two requests.
+/// A record with the time of the first request, or of the transaction's start, would precede the stream's position.
 #[tokio::test(flavor = "multi_thread")]
 async fn audit_stream_delivers_all_records_of_a_slow_transaction() {
     let test = TestCluster::in_process(1).await;
@@ -27,60 +51,45 @@ async fn audit_stream_delivers_all_records_of_a_slow_transaction() {
             FOR EACH ROW WHEN (NEW.workflow_id = 'install') EXECUTE FUNCTION wait_for_gate()";
     sql(&test, delay_install).await;
 
-    let client = HttpsClient::trusting_file(&test.cluster.ca_file()).unwrap();
-    let request = http::Request::get(format!("{}/api/v3.1/audit/stream", test.cluster.node(1).rest))
-        .header("authentication-token", token.as_str())
-        .header("tenant", "default_tenant")
-        .body(Full::new(Bytes::new()))
-        .unwrap();
     let open_stream_during_delay = async {
         let is_delayed =
             "EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep')";
         wait_until(&test, is_delayed).await;
-        let stream = client.send_streaming(request, TIMEOUT).await.unwrap();
+        let stream = open_stream(&test, &token).await;
         sql(&test, "INSERT INTO gate DEFAULT VALUES").await;
         stream
     };
     let (form, stream) = tokio::join!(submit_create_and_install(&test, &token), open_stream_during_delay);
     assert_eq!(form.status, 303, "{}", String::from_utf8_lossy(&form.body));
-    assert_eq!(stream.status().as_u16(), 200);
 
     // The records arrive in order, so the deployment's record precedes the execution's.
-    let mut body = stream.into_body();
-    let mut records = String::new();
-    while !records.contains("\"executions\"") {
-        let next = tokio::time::timeout(TIMEOUT, body.frame()).await;
-        let frame = next.expect("the execution's record did not arrive").unwrap().unwrap();
-        records.push_str(&String::from_utf8_lossy(frame.data_ref().unwrap()));
-    }
+    let records = read_until(stream, "\"executions\"").await;
     assert!(records.contains("\"deployments\""), "{records}");
 
     let installs = api.list("/executions?workflow_id=install").await;
     api.succeed(&installs[0]["id"]).await;
 }
 
+/// The stream opens after the request, so only the time of the late write lets it deliver the record.
 #[tokio::test(flavor = "multi_thread")]
-async fn audit_record_that_cannot_be_written_goes_to_the_manager_log() {
+async fn audit_record_that_cannot_be_written_arrives_later_with_its_time() {
     let test = TestCluster::standalone().await;
+    let api = test.api(1);
+    let token = create_token(&test).await;
+    api.send("PUT /secrets/pin", json!({"value": "1234"})).await;
     sql(
         &test,
         "ALTER TABLE audit_log ADD CONSTRAINT fault CHECK (false) NOT VALID",
     )
     .await;
-    let api = test.api(1);
-    api.assert_rejected("DELETE /sites/unaudited", json!({}), &["404"])
-        .await;
+    assert_eq!(api.get("/secrets/pin").await["value"], "1234");
 
-    let log = test.log(1);
-    let expected = [
-        "failed to write an audit log record",
-        "creator: \"admin\"",
-        "request: \"DELETE /sites/unaudited\"",
-        "status: 404",
-        "source: ",
-    ];
-    let has_record = |line: &str| expected.iter().all(|text| line.contains(text));
-    assert!(log.lines().any(has_record), "{log}");
+    let stream = open_stream(&test, &token).await;
+    let repaired_at = sql(&test, "SELECT clock_timestamp()::text").await.remove(0);
+    sql(&test, "ALTER TABLE audit_log DROP CONSTRAINT fault").await;
+    read_until(stream, "read secret value").await;
+    let is_early = format!("SELECT (created_at < '{repaired_at}')::text FROM audit_log WHERE action LIKE 'read%'");
+    assert_eq!(sql(&test, &is_early).await, ["true"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

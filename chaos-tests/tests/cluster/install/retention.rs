@@ -22,7 +22,7 @@ async fn old_executions_are_deleted_and_what_has_no_setting_is_kept() {
         api.run("app", workflow, json!({})).await;
     }
     let health = api.get("/deployments/app").await["deployment_status"].take();
-    let audited = api.list("/audit").await.len();
+    let audited = api.list("/audit?creator_name=admin").await.len();
     test.database(1).run(MAKE_OLD).await.unwrap();
     test.stop(1).await;
     test.configure(1, "retention: {executions_days: 30}\n");
@@ -37,6 +37,6 @@ async fn old_executions_are_deleted_and_what_has_no_setting_is_kept() {
     assert_eq!(api.get(path).await["metadata"]["pagination"]["total"], kept.len());
     assert_eq!(api.get("/deployments/app").await["deployment_status"], health);
     // A pass handles the audit log before the executions.
-    assert_eq!(api.list("/audit").await.len(), audited);
+    assert_eq!(api.list("/audit?creator_name=admin").await.len(), audited);
     api.run("app", "uninstall", json!({})).await;
 }

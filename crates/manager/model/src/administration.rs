@@ -89,6 +89,18 @@ pub struct CreateLogBundle {
     pub queue: bool,
 }
 
+string_enum! {
+    AuditOutcome {
+        Done = "done",
+        Denied = "denied",
+        Refused = "refused",
+        Failed = "failed",
+        Started = "started",
+        Interrupted = "interrupted",
+        Suppressed = "suppressed",
+    }
+}
+
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AuditEntry {
     pub id: i64,
@@ -96,8 +108,12 @@ pub struct AuditEntry {
     pub created_at: String,
     pub creator_name: Username,
     pub execution_id: Option<ExecutionId>,
-    /// `create`, `update`, `delete` or `export`.
+    /// The action, after its outcome unless that is `done`, as in `refused: delete deployment`. A plain change that was
+    /// done is `create`, `update`, `delete` or `export`.
     pub operation: String,
+    /// A verb and its object, such as `remove member`. Null in the entries of version 0.6 and earlier.
+    pub action: Option<String>,
+    pub outcome: Option<AuditOutcome>,
     /// The kind of resource.
     pub ref_table: String,
     /// A number that is equal for entries with the same `ref_table` and `ref_identifier`. Null if the ID is unknown.
@@ -106,7 +122,7 @@ pub struct AuditEntry {
     /// The fields that the request set, such as `username` and `role`. Confidential values are `(hidden)`.
     #[serde(default)]
     pub changes: crate::JsonObject,
-    /// The method and the path.
+    /// The method and the path, or the command.
     pub request: String,
     /// The HTTP status of the response.
     pub status: u16,

@@ -1,27 +1,24 @@
 //! Writes an audit log record for each request that changes something or exports secrets.
 
-use std::net::SocketAddr;
-use std::time::Duration;
-
 use axum::body::{Body, HttpBody as _, to_bytes};
-use axum::http::Method;
+use axum::http::StatusCode;
 use axum::response::Response;
+use conclave_audit::AuditLog;
 use conclave_model::{AuditSubject, ExecutionId, JsonObject, VisibilityLevel};
 use conclave_services::{AffectedObjects, Session};
 use conclave_store::request_transaction::{self, Outcome};
 use conclave_store::{AuditRecord, Store, StoreError};
-use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
-use crate::audit_fields::{Audit, storable};
-use crate::input::Incoming;
+use crate::audit_access::{RequestHead, set_creator};
+use crate::audit_fields::{Audit, selected_action, storable, storable_text};
+use crate::audit_subject;
+use crate::input::{Incoming, query_pairs};
+use crate::route_table::Route;
+use crate::state::RestState;
 
 /// Response fields that can identify a created resource.
 const ID_FIELDS: [&str; 4] = ["id", "name", "username", "key"];
-
-/// Timeout for writing a record. A node that was just removed from the cluster has no database any more, but must still
-/// send its response.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A response extension that names the execution in which the manager processed an upload.
 #[derive(Clone, Copy)]
@@ -33,56 +30,87 @@ struct UploadedResource {
     visibility: VisibilityLevel,
 }
 
-/// A response extension which shows that the request's transaction contains its audit record.
+/// A response extension which shows that the request has its audit record.
 #[derive(Clone, Copy)]
 pub(crate) struct Audited;
 
 /// An audit record that is waiting for the response status.
 #[derive(Clone)]
 pub(crate) struct PendingAuditRecord {
+    route: &'static Route,
     record: AuditRecord,
     affected: AffectedObjects,
+    /// The last parameter of the path.
+    path_id: Option<String>,
+    request_tenant: Option<String>,
 }
 
 impl PendingAuditRecord {
-    /// Builds the record for a request. Returns `None` for requests that are not audited,
-    /// such as reads.
-    pub(crate) fn for_request(request: &Incoming, caller: &Session) -> Option<Self> {
-        let Incoming { parts, route, .. } = request;
-        let path = route.path;
-        let execution = caller.principal.execution.as_ref().map(|(id, _)| *id);
-        match route.audit {
-            Audit::Exempt => return None,
-            Audit::FieldsOfUsers(_) if execution.is_some() => return None,
-            Audit::Undeclared | Audit::Fields(_) | Audit::FieldsOfUsers(_) => {}
+    /// Builds the record for a request whose caller is not known yet. `path` has the parameters of its path.
+    pub(crate) fn new(
+        state: &RestState,
+        route: &'static Route,
+        head: &RequestHead,
+        path: &[(String, String)],
+    ) -> Option<Self> {
+        let kind = audit_subject::kind(route.path);
+        let read_action = || format!("read {}", kind.replace('_', " "));
+        let action = route.action.map_or_else(read_action, str::to_owned);
+        let mut record = head.record(state, &action, &kind)?;
+        record.changes = route.audit.select(&query_object(&query_pairs(head.uri.query())));
+        for (name, value) in path.iter().rev().skip(1) {
+            record.changes.insert(name.clone(), storable(&value.as_str().into()));
         }
-        let mut changes = route.audit.select(&query_object(&request.query));
-        // The last parameter of the path is the ID.
-        for (name, value) in request.path.iter().rev().skip(1) {
-            changes.insert(name.clone(), storable(&value.as_str().into()));
-        }
-        // PostgreSQL cannot store NUL, and a rejected request is recorded too.
-        let id = last_path_parameter(path, parts.uri.path()).map(|id| id.replace('\0', "<NUL>"));
-        let identifier = AuditSubject {
-            id,
-            tenant_name: caller.tenant.as_deref().map(str::to_owned),
-        };
-        let peer = parts.extensions.get::<SocketAddr>()?.ip();
-        let record = AuditRecord {
-            creator: caller.principal.user.username.to_string(),
-            execution,
-            operation: operation(&parts.method, path),
-            kind: path.split('/').nth(1).unwrap_or_default().replace('-', "_"),
-            identifier,
-            changes,
-            request: format!("{} {}", parts.method, parts.uri.path()),
-            status: 0,
-            source: request.state.authenticator.client_address(peer, &parts.headers),
-        };
+        let tenant = head.headers.get("tenant").and_then(|tenant| tenant.to_str().ok());
         Some(Self {
+            route,
             record,
-            affected: caller.affected.clone(),
+            affected: AffectedObjects::default(),
+            path_id: path.last().map(|(_, id)| id.clone()),
+            request_tenant: tenant.map(str::to_owned),
         })
+    }
+
+    /// Builds the record for an authenticated request. Returns `None` if only its denial would be recorded.
+    pub(crate) fn for_request(request: &Incoming, caller: &Session) -> Option<Self> {
+        match request.route.audit {
+            Audit::Exempt => return None,
+            Audit::FieldsOfUsers(_) if caller.principal.execution.is_some() => return None,
+            Audit::Fields(_) | Audit::FieldsOfUsers(_) => {}
+        }
+        let path = Vec::from_iter(request.path.iter().cloned());
+        let mut pending = Self::new(&request.state, request.route, &RequestHead::of(&request.parts), &path)?;
+        set_creator(&mut pending.record, &caller.principal);
+        pending.affected = caller.affected.clone();
+        let spans_tenants = caller.all_tenants && pending.record.changes.contains_key("_all_tenants");
+        pending.request_tenant = caller.tenant.as_deref().filter(|_| !spans_tenants).map(str::to_owned);
+        Some(pending)
+    }
+
+    /// Returns the record of a request that has changed nothing.
+    pub(crate) fn into_record(mut self, status: StatusCode) -> AuditRecord {
+        self.describe(status);
+        self.record
+    }
+
+    /// Sets the parts of the record that depend on the request's fields.
+    fn describe(&mut self, status: StatusCode) {
+        let record = &mut self.record;
+        record.status = status.as_u16();
+        if let Some(action) = selected_action(self.route.action_variants, &record.changes) {
+            record.action = action;
+        }
+        let path_id = self.path_id.as_deref();
+        let subject = audit_subject::subject(
+            self.route.path,
+            path_id,
+            self.request_tenant.as_deref(),
+            &record.changes,
+        );
+        record.identifier = AuditSubject {
+            id: subject.id.as_deref().map(storable_text),
+            tenant_name: subject.tenant_name.as_deref().map(storable_text),
+        };
     }
 
     /// Follows the session of a new attempt, because the earlier attempt has changed nothing.
@@ -106,7 +134,8 @@ impl PendingAuditRecord {
     }
 
     /// Adds the declared fields of a body. The handler rejects a body that should be JSON and is not.
-    pub(crate) fn add_body(&mut self, audit: Audit, body: &[u8]) {
+    pub(crate) fn add_body(&mut self, body: &[u8]) {
+        let audit = self.route.audit;
         if audit.fields().next().is_some()
             && let Ok(body) = serde_json::from_slice(body)
         {
@@ -132,28 +161,28 @@ impl PendingAuditRecord {
         Ok(response)
     }
 
-    /// Stores the record unless the request's transaction contains it. The request has already ended, so a record that
-    /// cannot be stored is written to the manager log instead.
-    pub(crate) async fn write(mut self, store: &Store, response: Response) -> Response {
+    /// Stores the record unless the request's transaction contains it.
+    pub(crate) async fn write(mut self, log: &AuditLog, response: Response) -> Response {
         if response.extensions().get::<Audited>().is_some() {
             return response;
         }
-        let response = self.complete(response).await;
-        let store = store.clone();
+        let mut response = self.complete(response).await;
+        let log = log.clone();
         let is_success = response.status().is_success();
         // A console form can still roll back a successful request, which then has changed nothing.
         let insert = move |outcome| async move {
             if !is_success || outcome != Outcome::RolledBack {
-                self.insert(&store).await;
+                log.write(self.record).await;
             }
         };
         request_transaction::after_end(insert).await;
+        response.extensions_mut().insert(Audited);
         response
     }
 
     /// Completes the record from the response, and returns the response unchanged.
     async fn complete(&mut self, response: Response) -> Response {
-        self.record.status = response.status().as_u16();
+        self.describe(response.status());
         let (parts, mut body) = response.into_parts();
         let upload = parts.extensions.get::<UploadedIn>().map(|upload| upload.0);
         self.record.execution = self.record.execution.or(upload);
@@ -181,17 +210,6 @@ impl PendingAuditRecord {
         }
         Response::from_parts(parts, body)
     }
-
-    async fn insert(self, store: &Store) {
-        let why = match tokio::time::timeout(WRITE_TIMEOUT, store.audit_add(&self.record)).await {
-            Ok(Ok(())) => None,
-            Ok(Err(error)) => Some(error.to_string()),
-            Err(_) => Some("timed out waiting for the database".to_owned()),
-        };
-        if let Some(why) = why {
-            tracing::error!(record = ?self.record, why, "failed to write an audit log record");
-        }
-    }
 }
 
 /// Converts a query to an object, in which a repeated parameter is a list.
@@ -206,47 +224,4 @@ fn query_object(query: &[(String, String)]) -> Value {
         }
     }
     object.into()
-}
-
-fn operation(method: &Method, path: &str) -> &'static str {
-    match *method {
-        // Adding or removing a member updates the tenant or group; it does not create or delete it.
-        _ if ["/tenants/users", "/tenants/user-groups", "/user-groups/users"].contains(&path) => "update",
-        Method::GET => "export",
-        Method::DELETE => "delete",
-        Method::PUT if path.ends_with('}') => "create",
-        Method::PUT | Method::POST if !path.contains('{') => "create",
-        _ => "update",
-    }
-}
-
-/// Returns the value of the route's last path parameter in the request path.
-fn last_path_parameter(path: &str, request_path: &str) -> Option<String> {
-    // Compare from the end, because the request path may start with a version prefix.
-    let mut parts = path.rsplit('/').zip(request_path.rsplit('/'));
-    let (_, id) = parts.find(|(part, _)| part.starts_with('{'))?;
-    Some(percent_decode_str(id).decode_utf8_lossy().into_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn resource_id_and_operation_are_derived_from_the_route() {
-        assert_eq!(
-            last_path_parameter("/deployments/{id}/set-site", "/api/v3.1/deployments/b%20d/set-site").as_deref(),
-            Some("b d")
-        );
-        assert_eq!(last_path_parameter("/executions", "/api/v3.1/executions"), None);
-        for (method, path, expected) in [
-            (Method::PUT, "/deployments/{id}", "create"),
-            (Method::POST, "/executions", "create"),
-            (Method::POST, "/executions/{id}", "update"),
-            (Method::PUT, "/deployment-updates/{id}/update/initiate", "update"),
-            (Method::DELETE, "/sites/{name}", "delete"),
-        ] {
-            assert_eq!(operation(&method, path), expected, "{method} {path}");
-        }
-    }
 }

@@ -1,4 +1,4 @@
-//! Selects the fields of a request that its audit entry records.
+//! The declarations of routes for the audit log: the action, and the fields of a request that its entry records.
 
 use conclave_model::JsonObject;
 use serde_json::Value;
@@ -6,13 +6,45 @@ use serde_json::Value;
 const HIDDEN: &str = "(hidden)";
 /// A larger value is recorded as the beginning of its JSON text.
 const MAX_FIELD_BYTES: usize = 4096;
+/// The limit for a name or a path that a client has chosen.
+const MAX_TEXT_BYTES: usize = 512;
+
+/// A recorded field, its value or `*` for any, and the action of a request that has it.
+pub type ActionVariant = (&'static str, &'static str, &'static str);
+
+/// Returns whether a route with this method and these options may be declared. It fails the build otherwise.
+pub(crate) const fn names_its_action(method: &str, options: &[&str]) -> bool {
+    let mut position = 0;
+    while position < options.len() {
+        if let b"audited" | b"audited_for_users" | b"audited_if_denied" | b"read_only" = options[position].as_bytes() {
+            return true;
+        }
+        position += 1;
+    }
+    matches!(method.as_bytes(), b"GET")
+}
+
+/// Returns the actions that the recorded fields of a request select, if there are any.
+pub(crate) fn selected_action(variants: &[ActionVariant], fields: &JsonObject) -> Option<String> {
+    let has = |field: &str, expected: &str| {
+        let mut values = fields.iter().filter(|(name, _)| name.split('.').next() == Some(field));
+        values.any(|(_, value)| expected == "*" || value.to_string().trim_matches('"').eq_ignore_ascii_case(expected))
+    };
+    let selected = variants.iter().filter(|(field, expected, _)| has(field, expected));
+    let actions: Vec<&str> = selected.map(|(_, _, action)| *action).collect();
+    (!actions.is_empty()).then(|| actions.join(", "))
+}
+
+/// Returns a client's text in a form that is safe to store and to print. PostgreSQL cannot store NUL.
+pub(crate) fn storable_text(text: &str) -> String {
+    let beginning = &text[..text.floor_char_boundary(MAX_TEXT_BYTES)];
+    beginning.replace('\0', "<NUL>").replace(char::is_control, "\u{fffd}")
+}
 
 /// A route's declaration for the audit log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Audit {
-    /// A route that can write has no declaration. A test rejects this.
-    Undeclared,
-    /// The route changes nothing that users own.
+    /// The route changes nothing that users own, so only a denied request gets an entry.
     Exempt,
     /// Each request gets an entry with these fields; see [`AuditField::parse`].
     Fields(&'static str),
@@ -53,7 +85,7 @@ impl Audit {
     pub fn fields(self) -> impl Iterator<Item = AuditField> {
         let declared = match self {
             Self::Fields(fields) | Self::FieldsOfUsers(fields) => fields,
-            Self::Undeclared | Self::Exempt => "",
+            Self::Exempt => "",
         };
         declared.split_whitespace().map(AuditField::parse)
     }
@@ -129,6 +161,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn changing_route_must_name_its_action() {
+        assert!(names_its_action("GET", &[]));
+        assert!(names_its_action("DELETE", &["created", "audited"]));
+        assert!(!names_its_action("DELETE", &["created"]));
+    }
 
     #[test]
     fn only_declared_fields_are_recorded_and_never_their_secrets() {

@@ -20,7 +20,8 @@ use tracing::Instrument;
 
 use crate::admission::Writer;
 use crate::audit::PendingAuditRecord;
-use crate::audit_fields::Audit;
+use crate::audit_access::{DeniedBody, RequestHead, is_denial, record_denial, record_secret_reads};
+use crate::audit_fields::{ActionVariant, Audit};
 use crate::authentication::authenticate;
 use crate::error::Rejection;
 use crate::input::{Incoming, Input, query_pairs};
@@ -36,11 +37,13 @@ use crate::{idempotency, install_links};
 ///
 /// ```text
 /// /// Creates a site.
-/// PUT "/sites/{name}", SiteCreate => Session::site_create(name: Path, request: Body).created().audited("location");
+/// PUT "/sites/{name}", SiteCreate => Session::site_create(name: Path, request: Body)
+///     .audited("create site", "location");
 /// ```
 ///
 /// The handler receives the session or, on an open route, the state. Then come any fixed arguments in square brackets,
-/// and then one argument from each source (see `input`). The methods at the end are those of [`Route`].
+/// and then one argument from each source (see `input`). The methods at the end are those of [`Route`]. A route
+/// with another method than GET compiles only if it names its action for the audit log, or is `read_only`.
 macro_rules! routes {
     ($($(#[doc = $doc:literal])+ $method:ident $path:literal, $access:expr =>
         $($handler:ident)::+ $(<$model:ty>)? $([$($fixed:expr),+])? ($($argument:ident: $source:ident),*)
@@ -50,6 +53,11 @@ macro_rules! routes {
             axum::http::Method::$method,
             $path,
             {
+                const _: () = assert!(
+                    $crate::audit_fields::names_its_action(stringify!($method), &[$(stringify!($option)),*]),
+                    "{}",
+                    concat!(stringify!($method), " ", $path, " needs `.audited(ACTION, FIELDS)` or `.read_only()`")
+                );
                 #[allow(unused_imports, reason = "some routes name no permission")]
                 use conclave_auth::Permission::*;
                 $access.into()
@@ -99,6 +107,9 @@ pub struct Route {
     pub is_atomic: bool,
     pub accepts_idempotency_key: bool,
     pub audit: Audit,
+    /// The action in the audit log, such as `remove member`. A route that only reads has none.
+    pub action: Option<&'static str>,
+    pub action_variants: &'static [ActionVariant],
     pub confirmation: Confirmation,
     pub(crate) description: &'static str,
     /// The status of a successful response that has a body.
@@ -142,11 +153,9 @@ impl Route {
         Self {
             is_atomic: !method.is_safe(),
             accepts_idempotency_key: false,
-            audit: if method.is_safe() {
-                Audit::Exempt
-            } else {
-                Audit::Undeclared
-            },
+            audit: Audit::Exempt,
+            action: None,
+            action_variants: &[],
             confirmation: match access {
                 Access::Open => Confirmation::Never,
                 _ if method.is_safe() => Confirmation::AllResponses,
@@ -173,27 +182,35 @@ impl Route {
         }
     }
 
-    /// Declares the fields of the body and the query that the audit log records, separated by spaces. `name:keys`
-    /// records only the keys of a value, and `name:hidden` only that it was given.
-    pub(crate) fn audited(self, fields: &'static str) -> Self {
+    /// Declares the action that the audit log shows, and the fields of the body and the query that it records,
+    /// separated by spaces. `name:keys` records only the keys of a value, and `name:hidden` only that it was given.
+    pub(crate) fn audited(self, action: &'static str, fields: &'static str) -> Self {
         Self {
             audit: Audit::Fields(fields),
-            ..self
+            ..self.audited_if_denied(action)
         }
     }
 
-    /// Like [`Self::audited`], but the requests of executions get no entry.
-    pub(crate) fn audited_for_users(self, fields: &'static str) -> Self {
+    /// Like [`Self::audited`], but the requests of executions get an entry only if they are denied.
+    pub(crate) fn audited_for_users(self, action: &'static str, fields: &'static str) -> Self {
         Self {
             audit: Audit::FieldsOfUsers(fields),
+            ..self.audited_if_denied(action)
+        }
+    }
+
+    /// Declares the action of a route that changes nothing that users own.
+    pub(crate) fn audited_if_denied(self, action: &'static str) -> Self {
+        Self {
+            action: Some(action),
             ..self
         }
     }
 
-    /// Declares that the route changes nothing that users own, although its method could.
-    pub(crate) fn unaudited(self) -> Self {
+    /// Declares the more exact actions of a route whose fields say what it does.
+    pub(crate) fn actions(self, action_variants: &'static [ActionVariant]) -> Self {
         Self {
-            audit: Audit::Exempt,
+            action_variants,
             ..self
         }
     }
@@ -253,7 +270,7 @@ impl Route {
         };
         Self {
             confirmation,
-            ..self.without_transaction().unaudited()
+            ..self.without_transaction()
         }
     }
 
@@ -328,42 +345,59 @@ pub(crate) fn into_router(routes: &'static [Route]) -> Router<RestState> {
 /// The common entry point for all requests.
 async fn serve(route: &'static Route, state: RestState, path: RawPathParams, request: Request) -> Response {
     let respond = async {
-        let result = authenticate_and_serve(route, Arc::clone(&state), path, request).await;
-        result.into_response()
+        let (parts, body) = request.into_parts();
+        let head = RequestHead::of(&parts);
+        let path: Vec<(String, String)> = path.iter().map(|(name, value)| (name.into(), value.into())).collect();
+        let request = Incoming {
+            state: Arc::clone(&state),
+            route,
+            path: path.iter().cloned().collect(),
+            query: query_pairs(parts.uri.query()),
+            parts,
+            body,
+            session: None,
+        };
+        let response = authenticate_and_serve(&state, &head, request).await;
+        Box::pin(record_denial(&state, route, &head, &path, response)).await
     };
     withhold_stale(state.cluster.as_ref(), route.confirmation, Box::pin(respond)).await
 }
 
-async fn authenticate_and_serve(
-    route: &'static Route,
-    state: RestState,
-    path: RawPathParams,
-    request: Request,
-) -> Result<Response, Rejection> {
-    let (parts, body) = request.into_parts();
-    let mut request = Incoming {
-        state: Arc::clone(&state),
-        route,
-        path: path.iter().map(|(name, value)| (name.into(), value.into())).collect(),
-        query: query_pairs(parts.uri.query()),
-        parts,
-        body,
-        session: None,
-    };
+async fn authenticate_and_serve(state: &RestState, head: &RequestHead, mut request: Incoming) -> Response {
+    let route = request.route;
     // Write requests are always authenticated here, even if the handler checks the permission.
     let handler_authenticates = matches!(route.access, Access::Handler(..)) && route.method.is_safe();
     if route.access == Access::Open || handler_authenticates {
-        return Ok(route.call(request).await);
+        return route.call(request).await;
     }
-    let session = authenticate(&request.parts, &state, route.access).await?;
+    let session = match authenticate(&request.parts, state, route.access).await {
+        Ok(session) => session,
+        Err(error) => {
+            let mut response = Rejection(error).into_response();
+            if is_denial(response.status())
+                && route.audit != Audit::Exempt
+                && let Some(body) = DeniedBody::read(request.body).await
+            {
+                response.extensions_mut().insert(body);
+            }
+            return response;
+        }
+    };
     request.session = Some(session.clone());
-    let serve = Box::pin(serve_authenticated(&state, &session, request));
+    let serve = Box::pin(serve_authenticated(state, &session, request));
     // A write can read much that it does not keep, and must not fail after it has committed.
-    if route.confirmation != Confirmation::AllResponses {
-        return Ok(serve.await?);
+    let response = if route.confirmation == Confirmation::AllResponses {
+        let reservation = state.memory.reserve(Payer::User(session.principal.user.id));
+        serve_read(reservation, serve).await
+    } else {
+        serve.await.map_err(Rejection).into_response()
+    };
+    // An export lists its secrets in its own entry. The message of a rejection can quote a value too.
+    let is_export = route.method.is_safe() && route.audit != Audit::Exempt;
+    if !session.revealed.is_empty() && !is_export && !response.status().is_server_error() {
+        Box::pin(record_secret_reads(state, route, head, &session)).await;
     }
-    let reservation = state.memory.reserve(Payer::User(session.principal.user.id));
-    Ok(serve_read(reservation, serve).await)
+    response
 }
 
 async fn serve_authenticated(state: &RestState, session: &Session, request: Incoming) -> Result<Response> {
@@ -418,7 +452,7 @@ async fn serve_admitted(session: Session, mut request: Incoming, permit: Option<
             let body = std::mem::take(&mut request.body);
             bytes = read_body(&reservation, body, route.body_limit).await?;
             if let Some(record) = &mut audit_record {
-                record.add_body(route.audit, &bytes);
+                record.add_body(&bytes);
             }
         }
         // A console form may already have a connection.
@@ -452,7 +486,7 @@ async fn serve_admitted(session: Session, mut request: Incoming, permit: Option<
     let response = respond.await.map_err(Rejection).into_response();
     drop(permit);
     match audit_record {
-        Some(audit_record) => audit_record.write(&state.store, response).await,
+        Some(audit_record) => audit_record.write(&state.audit, response).await,
         None => response,
     }
 }

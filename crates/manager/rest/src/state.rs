@@ -10,6 +10,7 @@ pub struct RestParts {
     pub services: Arc<conclave_services::Services>,
     /// Verifies passwords and tokens.
     pub authenticator: conclave_auth::Authenticator,
+    pub audit: conclave_audit::AuditLog,
     /// Per-user concurrency limits for expensive routes.
     pub admission: crate::Admission,
     /// The memory for the bodies, responses and evaluations of requests.

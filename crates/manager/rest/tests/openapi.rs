@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use conclave_rest::{Access, Audit, Disclosure, openapi};
+use conclave_rest::{Access, Audit, AuditOwner, Disclosure, openapi};
 use serde_json::{Value, json};
 
 fn operations() -> impl Iterator<Item = (&'static String, &'static Value)> {
@@ -91,7 +91,7 @@ fn every_writing_route_declares_its_audit_fields() {
         let mut report = |fault: String| faults.push(format!("{} {}: {fault}", route.method, route.path));
         match route.audit {
             Audit::Exempt if EXEMPT.iter().any(|prefix| route.path.starts_with(prefix)) => continue,
-            Audit::Exempt | Audit::Undeclared => report("it needs `.audited(..)`".into()),
+            Audit::Exempt => report("it needs `.audited(..)`".into()),
             Audit::Fields(_) | Audit::FieldsOfUsers(_) => {}
         }
         let operation = &openapi()["paths"][route.path][route.method.as_str().to_lowercase()];
@@ -119,6 +119,43 @@ fn every_writing_route_declares_its_audit_fields() {
         }
     }
     assert!(faults.is_empty(), "{faults:#?}");
+}
+
+#[test]
+fn every_audited_route_has_its_own_audit_action_and_an_owner() {
+    // These routes are other spellings of an earlier one.
+    const ALIASES: [&str; 3] = [
+        "PUT /deployment-updates/{id}/update/initiate",
+        "POST /tasks_graphs/tasks_graphs",
+        "/filters/deployments/{id}",
+    ];
+    let mut seen = std::collections::BTreeSet::new();
+    let routes = conclave_rest::routes().iter();
+    for route in routes.filter(|route| route.audit != Audit::Exempt) {
+        let name = format!("{} {}", route.method, route.path);
+        assert!(
+            AuditOwner::of(route.path).is_some(),
+            "{name} is not in `AuditOwner::of`"
+        );
+        let collection = route.path.split('/').nth(1).unwrap();
+        let is_alias = ALIASES.iter().any(|alias| name.ends_with(alias));
+        let variants = route.action_variants.iter().map(|(_, _, action)| *action);
+        for action in variants.chain([route.action.unwrap()]) {
+            let (verb, _object) = action.split_once(' ').expect("an action is a verb and its object");
+            // Clients see only the verb of these actions, so it must be unique too.
+            let is_plain = ["create", "update", "delete", "export"].contains(&verb);
+            let shown = if is_plain { verb } else { action };
+            assert!(
+                is_alias || seen.insert((collection, shown)),
+                "{name} repeats `{action}`"
+            );
+        }
+        for (field, ..) in route.action_variants {
+            let mut recorded = route.audit.fields().filter_map(|field| field.name.split('.').next());
+            assert!(recorded.any(|name| name == *field), "{name} does not record {field}");
+        }
+    }
+    assert!(seen.len() > 100);
 }
 
 #[test]

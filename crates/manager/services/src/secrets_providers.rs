@@ -34,6 +34,7 @@ impl Session {
             .is_ok()
         {
             provider.connection_parameters = Some(self.provider_connection(&row).await?);
+            self.revealed.add_provider(&row.tenant, &row.name);
         }
         Ok(provider)
     }

@@ -164,7 +164,7 @@ impl DrillCommand {
     }
 
     /// Returns the configuration file of the node whose identity the drill uses, and its cluster if that is local.
-    fn find_node(&self) -> Result<(PathBuf, Option<LocalCluster>)> {
+    pub(crate) fn find_node(&self) -> Result<(PathBuf, Option<LocalCluster>)> {
         if let Some(file) = &self.config {
             return Ok((file.clone(), None));
         }

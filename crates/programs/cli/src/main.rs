@@ -4,6 +4,7 @@
 //! and as the parser of uploads.
 
 mod admin;
+mod audit;
 mod backup;
 mod blueprint;
 mod cluster;
@@ -29,7 +30,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -149,7 +150,14 @@ fn main() -> ExitCode {
     if let Some(code) = conclave_runtime::isolation::serve(&conclave_node::isolated_jobs()) {
         return code;
     }
-    match run(Arguments::parse().command) {
+    let matches = Arguments::command().get_matches();
+    let Arguments { command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let audit = audit::CommandAudit::start(&command, &matches);
+    let result = run(command);
+    if let Some(audit) = audit {
+        audit.finish(result.as_ref().is_ok_and(|code| *code == ExitCode::SUCCESS));
+    }
+    match result {
         Ok(code) => code,
         Err(error) => {
             eprintln!("conclave: {error:#}");

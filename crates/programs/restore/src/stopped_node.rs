@@ -70,7 +70,10 @@ pub fn ensure_unused(data_dir: &Path) -> Result<()> {
             .with_context(|| format!("list {}", data_dir.display()))?
             .file_name();
         let is_empty_database = name == "postgres" && !data_dir.join("postgres/data").exists();
-        if !is_empty_database && name != "raft" && name != "identity" && name != "manager.lock" {
+        let is_allowed = ["audit", "raft", "identity", "manager.lock"]
+            .iter()
+            .any(|allowed| name == *allowed);
+        if !is_empty_database && !is_allowed {
             bail!(
                 "{} already contains {}: a cluster must be restored on a new node; wipe the directory first to \
                  reuse it",

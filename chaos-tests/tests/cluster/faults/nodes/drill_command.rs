@@ -31,9 +31,14 @@ fn assert_refused(test: &TestCluster, arguments: &[&str], reason: &str) {
 }
 
 async fn audit_log_size(test: &TestCluster) -> Value {
-    let log = call(&test.client(1), "GET", "/api/v3.1/audit", Value::Null)
-        .await
-        .unwrap();
+    let log = call(
+        &test.client(1),
+        "GET",
+        "/api/v3.1/audit?creator_name=admin",
+        Value::Null,
+    )
+    .await
+    .unwrap();
     json!(log["metadata"]["pagination"]["total"].as_u64().unwrap())
 }
 

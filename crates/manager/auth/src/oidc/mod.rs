@@ -16,7 +16,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_model::{AuditSubject, OidcSettings, TenantName, Username};
+use conclave_audit::AuditLog;
+use conclave_model::{OidcSettings, TenantName, Username};
 use conclave_net::HttpsClient;
 use conclave_runtime::clock;
 use conclave_secrets::{SecretError, Secrets};
@@ -65,6 +66,7 @@ type CachedProvider = Option<(Vec<u8>, Arc<Provider>)>;
 pub struct Oidc {
     store: Store,
     secrets: Secrets,
+    audit_log: AuditLog,
     cached: Arc<Mutex<CachedProvider>>,
 }
 
@@ -89,9 +91,14 @@ fn connect(settings: OidcSettings) -> Result<Provider, OidcError> {
 impl Oidc {
     /// Creates a client that uses the settings in the database, if there are any.
     #[must_use]
-    pub fn new(store: Store, secrets: Secrets) -> Self {
+    pub fn new(store: Store, secrets: Secrets, audit_log: AuditLog) -> Self {
         let cached = Arc::default();
-        Self { store, secrets, cached }
+        Self {
+            store,
+            secrets,
+            audit_log,
+            cached,
+        }
     }
 
     /// # Errors
@@ -188,9 +195,7 @@ impl Oidc {
         if let Err(OidcError::Refused(reason)) = &outcome {
             audit.status = 403;
             audit.request = format!("{}: {}", audit.request, reason.replace('\0', "<NUL>"));
-            if let Err(error) = with_retries(|| self.store.audit_add(&audit)).await {
-                tracing::error!(record = ?audit, %error, "failed to write an audit log record");
-            }
+            self.audit_log.write_unauthenticated(audit).await;
         }
         outcome
     }
@@ -285,15 +290,8 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(request: imp
 
 fn audit_record(from: IpAddr) -> AuditRecord {
     AuditRecord {
-        creator: UNKNOWN_USER.into(),
-        execution: None,
-        operation: "create",
-        kind: "logins".into(),
-        identifier: AuditSubject::default(),
-        changes: Default::default(),
         request: format!("GET {CALLBACK_PATH}"),
-        status: 200,
-        source: from,
+        ..AuditRecord::new(UNKNOWN_USER, "log in", "logins", from)
     }
 }
 

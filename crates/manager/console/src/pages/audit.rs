@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use conclave_model::{AuditEntry, Execution};
-use maud::html;
+use conclave_model::{AuditEntry, AuditOutcome, Execution};
+use maud::{Markup, html};
 
 use super::executions::target_name;
 use super::lists::ListPage;
@@ -53,19 +53,10 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                     @let id = entry.ref_identifier.id.as_deref().unwrap_or_default();
                     @let execution = executions.iter().find(|execution| execution.id.to_string() == id);
                     tr {
-                        td {
-                            @if entry.status < 400 {
-                                (StatusIcon::Succeeded.with_label("Done"))
-                            } @else {
-                                (StatusIcon::Failed.with_label(&format!("Rejected ({})", entry.status)))
-                            }
-                        }
+                        td { (render_outcome(entry)) }
                         td.dim { @if let Ok(at) = format!("{}Z", entry.created_at).parse() { (render_time(at)) } }
                         td { strong { (entry.creator_name) } }
-                        td title=(entry.request) { @match execution.filter(|_| entry.operation == "create") {
-                            Some(execution) => { "start " (execution.workflow_id) },
-                            None => { (entry.operation) " " (entry.ref_table.replace('_', " ")) },
-                        } }
+                        td title=(entry.request) { (describe_action(entry, execution)) }
                         td {
                             (execution.map_or(id, target_name))
                             @if let Some(tenant) = &entry.ref_identifier.tenant_name { span.dim { " in " (tenant) } }
@@ -79,6 +70,28 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         }
     };
     Ok(Page::new("Audit log", Tab::Access, main))
+}
+
+fn render_outcome(entry: &AuditEntry) -> Markup {
+    let failure = |label: &str| StatusIcon::Failed.with_label(&format!("{label} ({})", entry.status));
+    match entry.outcome {
+        Some(AuditOutcome::Started) => html! { "Started" },
+        Some(AuditOutcome::Interrupted) => StatusIcon::Failed.with_label("Interrupted"),
+        Some(AuditOutcome::Suppressed) => StatusIcon::Failed.with_label("Suppressed"),
+        Some(AuditOutcome::Denied) => failure("Denied"),
+        Some(AuditOutcome::Failed) => failure("Failed"),
+        _ if entry.status >= 400 => failure("Rejected"),
+        _ => StatusIcon::Succeeded.with_label("Done"),
+    }
+}
+
+fn describe_action(entry: &AuditEntry, execution: Option<&Execution>) -> String {
+    match (entry.action.as_deref(), execution) {
+        (Some("start execution"), Some(execution)) => format!("start {}", execution.workflow_id),
+        (Some(action), _) => action.to_owned(),
+        (None, Some(execution)) if entry.operation == "create" => format!("start {}", execution.workflow_id),
+        (None, _) => format!("{} {}", entry.operation, entry.ref_table.replace('_', " ")),
+    }
 }
 
 /// Returns the recorded fields, as in `username: ada, role: manager`.

@@ -20,13 +20,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn routes() -> Vec<Route> {
     routes! {
-        /// Lists the requests that changed something, or tried to.
+        /// Lists changes, refused requests, reads of secrets and administrative commands.
         GET "/audit", AuditLogView => entries(query: StrictQuery);
         /// Streams new audit records. Each one is followed by an empty line.
         GET "/audit/stream", AuditLogView => stream(filters: StrictQuery, state: Raw, parts: Raw);
         /// Deletes the audit records before a time. Without `before`, the status is 422.
         DELETE "/audit", AuditLogTruncate => truncate(query: StrictQuery).or_status(&[422])
-            .audited("since creator_name execution_id ref_table before");
+            .audited("truncate audit log", "since creator_name execution_id ref_table before");
     }
 }
 

@@ -32,14 +32,18 @@ pub(super) fn routes() -> Vec<Route> {
             upload(id: Path, fields: Query, options: Raw, state: Raw, request: Raw)
                 .created().expensive().body_limit(UPLOAD_BYTES_MAX).errors(&[
                     ErrorCode::InvalidBlueprint, ErrorCode::UploadMissingFile, ErrorCode::UrlNotFound,
-                ]).audited("application_file_name blueprint_archive_url:hidden labels visibility private_resource");
+                ])
+                .audited("upload blueprint", "application_file_name blueprint_archive_url:hidden labels visibility \
+                    private_resource");
         /// Validates a blueprint without storing it. The request is like an upload. A multipart or asynchronous one
         /// gets a blueprint with the validation's execution; any other gets 204.
         PUT "/blueprints/{id}/validate", BlueprintUpload =>
             validate(id: Path, options: Raw, state: Raw, request: Raw)
                 .created().or_status(&[204]).expensive().body_limit(UPLOAD_BYTES_MAX).errors(&[
                     ErrorCode::InvalidBlueprint, ErrorCode::UploadMissingFile, ErrorCode::UrlNotFound,
-                ]).audited("application_file_name blueprint_archive_url:hidden labels visibility private_resource");
+                ])
+                .audited("validate blueprint", "application_file_name blueprint_archive_url:hidden labels visibility \
+                    private_resource");
     }
 }
 

@@ -24,18 +24,20 @@ pub(super) fn routes() -> Vec<Route> {
             get(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Changes the labels, description, owner or visibility of a blueprint.
         PATCH "/blueprints/{id}", BlueprintUpload => Session::blueprint_update(id: Path, request: Body)
-            .audited("description creator labels visibility private_resource");
+            .audited("update blueprint", "description creator labels visibility private_resource");
         /// Sets the icon of a blueprint to a PNG file. An empty body removes it.
-        PATCH "/blueprints/{id}/icon", BlueprintUpload => Session::blueprint_icon_set(id: Path, icon: Raw).audited("");
+        PATCH "/blueprints/{id}/icon", BlueprintUpload => Session::blueprint_icon_set(id: Path, icon: Raw)
+            .audited("set icon", "");
         /// Deletes a blueprint that has no deployments. With `force`, other blueprints may still import it.
         DELETE "/blueprints/{id}", BlueprintDelete =>
             Session::blueprint_delete(id: Path, options: Query)
-                .errors(&[ErrorCode::DependentExists, ErrorCode::BlueprintInUse]).audited("force");
+                .errors(&[ErrorCode::DependentExists, ErrorCode::BlueprintInUse]).audited("delete blueprint", "force");
         /// Downloads the archive that was uploaded.
         GET "/blueprints/{id}/archive", BlueprintDownload => archive(id: Path);
         /// Widens the visibility of a blueprint.
         PATCH "/blueprints/{id}/set-visibility", ResourceSetVisibility =>
-            Session::visibility_set<Blueprint>(id: Path, request: Body).audited("visibility private_resource");
+            Session::visibility_set<Blueprint>(id: Path, request: Body)
+                .audited("set visibility", "visibility private_resource");
     }
 }
 

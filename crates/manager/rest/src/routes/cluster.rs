@@ -30,54 +30,60 @@ pub(super) fn routes() -> Vec<Route> {
         /// Reports that TLS is enabled.
         GET "/ssl", SslGet => tls();
         /// Confirms that TLS is enabled. It cannot be disabled.
-        POST "/ssl", SslSet => set_tls(request: Body).audited("state");
+        POST "/ssl", SslSet => set_tls(request: Body).audited("set TLS state", "state");
         /// Lists the nodes as managers.
         GET "/managers", ManagerGet => Session::managers(filters: Query);
         /// Removes a node from the cluster.
-        DELETE "/managers/{name}", ManagerManage => Session::manager_remove(name: Path).audited("");
+        DELETE "/managers/{name}", ManagerManage => Session::manager_remove(name: Path).audited("remove node", "");
         /// Lists the nodes as message brokers.
         GET "/brokers", BrokerGet => Session::brokers(filters: Query);
         /// Lists the nodes as database servers.
         GET "/db-nodes", DbNodesGet => Session::database_nodes();
         /// Lists the nodes as database servers. The list needs no refresh.
         POST "/db-nodes", ClusterNodeConfigUpdate =>
-            Session::database_nodes_refresh(request: Body).errors(&[ErrorCode::UnknownAction]).audited("action");
+            Session::database_nodes_refresh(request: Body).errors(&[ErrorCode::UnknownAction])
+                .audited("refresh database nodes", "action");
         /// Returns the health of all nodes. With `summary`, a failed cluster responds with 500.
         GET "/cluster-status", ClusterStatusGet => cluster_status(options: Query).or_status(&[500]).reports_health();
         /// Lists the failovers and switchovers of the database.
         GET "/cluster/switches", ClusterStatusGet => list<Switch>(selection: Raw);
         /// Stores a probe write of `conclave drill`, which deletes all probes when it ends. Probes are not audited.
         PUT "/cluster/drill-probes/{run}/{number}", ClusterConfigUpdate =>
-            add_drill_probe(run: Path, number: Path).unaudited();
+            add_drill_probe(run: Path, number: Path).audited_if_denied("write drill probe");
         /// Lists the backups, newest first.
         GET "/backups", SnapshotList => backups(paging: StrictQuery);
         /// Returns the state of the cluster, as Cloudify 4.x does.
         GET "/cluster", ClusterStatusGet => cluster_state(options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Responds with 409, because every manager already belongs to a cluster.
         PUT "/cluster", ClusterStartOrJoin => Session::cluster_bootstrap(request: LenientBody)
-            .audited("host_ip node_name");
+            .audited("start cluster", "host_ip node_name");
         /// Makes another node the active one.
-        PATCH "/cluster", ClusterConfigUpdate => cluster_update(request: LenientBody).audited("master");
+        PATCH "/cluster", ClusterConfigUpdate => cluster_update(request: LenientBody)
+            .audited("configure cluster", "master")
+            .actions(&[("master", "*", "make node active")]);
         /// Lists the nodes, as Cloudify 4.x does.
         GET "/cluster/nodes", ClusterNodeList => Session::cluster_nodes();
         /// Returns a node, as Cloudify 4.x does.
         GET "/cluster/nodes/{name}", ClusterNodeGet => Session::cluster_node_get(name: Path);
         /// Creates a token with which a new node can join.
         PUT "/cluster/nodes/{name}", ClusterNodeValidate =>
-            Session::cluster_node_invite(name: Path, request: LenientBody).audited("host_ip node_name");
+            Session::cluster_node_invite(name: Path, request: LenientBody).audited("invite node", "host_ip node_name");
         /// Rejects every option of a node, because nodes read their configuration files.
         PATCH "/cluster/nodes/{name}", ClusterNodeConfigUpdate =>
-            Session::cluster_node_update(name: Path, options: LenientBody).audited("");
+            Session::cluster_node_update(name: Path, options: LenientBody).audited("configure node", "");
         /// Removes a node other than the active one.
-        DELETE "/cluster/nodes/{name}", ClusterNodeRemove => Session::cluster_node_remove(name: Path).audited("");
+        DELETE "/cluster/nodes/{name}", ClusterNodeRemove => Session::cluster_node_remove(name: Path)
+            .audited("remove node", "");
         /// Drains a node. It hands over its roles and executions, and takes no new work. Running operations continue.
-        PUT "/cluster/nodes/{name}/drain", ClusterNodeConfigUpdate => set_drained[true](name: Path).audited("");
+        PUT "/cluster/nodes/{name}/drain", ClusterNodeConfigUpdate => set_drained[true](name: Path)
+            .audited("drain node", "");
         /// Lets a drained node take work again.
-        DELETE "/cluster/nodes/{name}/drain", ClusterNodeConfigUpdate => set_drained[false](name: Path).audited("");
+        DELETE "/cluster/nodes/{name}/drain", ClusterNodeConfigUpdate => set_drained[false](name: Path)
+            .audited("undrain node", "");
         /// Returns the state of the latest rolling restart.
         GET "/cluster/restart", ClusterStatusGet => rolling_restart().errors(&[ErrorCode::NotFound]);
         /// Starts to restart the nodes, one at a time.
-        POST "/cluster/restart", ClusterConfigUpdate => start_rolling_restart().audited("");
+        POST "/cluster/restart", ClusterConfigUpdate => start_rolling_restart().audited("start rolling restart", "");
     }
 }
 

@@ -15,29 +15,35 @@ pub(super) fn routes() -> Vec<Route> {
         /// Returns a setting. Its name may begin with its scope and a dot.
         GET "/config/{name}", ManagerConfigGet => Session::setting_get(name: Path);
         /// Changes a setting for all nodes and tenants.
-        PUT "/config/{name}", ManagerManage => Session::setting_set(name: Path, request: Body).audited("value force");
+        PUT "/config/{name}", ManagerManage => Session::setting_set(name: Path, request: Body)
+            .audited("change setting", "value force");
         /// Returns the provider context.
         GET "/provider/context", ProviderContextGet => Session::provider_context_get();
         /// Stores the provider context.
         POST "/provider/context", ManagerManage =>
-            provider_context_set(options: Query, request: Body).or_status(&[201]).audited("update name context:keys");
+            provider_context_set(options: Query, request: Body).or_status(&[201])
+                .audited("set provider context", "update name context:keys");
         /// Returns the state of maintenance mode.
         GET "/maintenance", MaintenanceModeGet => maintenance();
         /// Enters maintenance mode when the running executions have ended.
-        POST "/maintenance/activate", MaintenanceModeSet => set_maintenance[true]().or_status(&[304]).audited("");
+        POST "/maintenance/activate", MaintenanceModeSet => set_maintenance[true]().or_status(&[304])
+            .audited("enter maintenance mode", "");
         /// Leaves maintenance mode.
-        POST "/maintenance/deactivate", MaintenanceModeSet => set_maintenance[false]().or_status(&[304]).audited("");
+        POST "/maintenance/deactivate", MaintenanceModeSet => set_maintenance[false]().or_status(&[304])
+            .audited("end maintenance mode", "");
         /// Confirms that no license is needed.
         GET "/license-check", Access::Login => Session::license_check();
         /// Lists the uploaded license.
         GET "/license", LicenseList => Session::license_list();
         /// Stores a license file, which has no effect.
         PUT "/license", LicenseUpload =>
-            Session::license_upload(file: Raw).body_limit(64 << 10).errors(&[ErrorCode::InvalidYaml]).audited("");
+            Session::license_upload(file: Raw).body_limit(64 << 10).errors(&[ErrorCode::InvalidYaml])
+                .audited("upload license", "");
         /// Stores a license that has only a customer ID.
-        POST "/license", LicenseUpload => Session::license_customer_set(request: Body).audited("customer_id");
+        POST "/license", LicenseUpload => Session::license_customer_set(request: Body)
+            .audited("set license customer", "customer_id");
         /// Removes the license.
-        DELETE "/license", LicenseRemove => Session::license_remove().audited("");
+        DELETE "/license", LicenseRemove => Session::license_remove().audited("delete license", "");
     }
 }
 

@@ -36,36 +36,40 @@ pub(super) fn routes() -> Vec<Route> {
         /// Updates a deployment, or previews the update. The ID is that of the deployment.
         POST "/deployment-updates/{id}/update/initiate", DeploymentUpdateCreate =>
             Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS).idempotent()
-                .audited("blueprint_id inputs:keys reset_inputs preview reinstall_list skip_install skip_uninstall \
-                    skip_reinstall skip_drift_check skip_heal force_reinstall reinstall_on_failure ignore_failure \
-                    install_first update_plugins runtime_only_evaluation auto_correct_types force \
-                    allow_reinstall reevaluate_active_statuses");
+                .audited("start deployment update", "blueprint_id inputs:keys reset_inputs preview reinstall_list \
+                    skip_install skip_uninstall skip_reinstall skip_drift_check skip_heal force_reinstall \
+                    reinstall_on_failure ignore_failure install_first update_plugins runtime_only_evaluation \
+                    auto_correct_types force allow_reinstall reevaluate_active_statuses")
+                .actions(&[("preview", "true", "preview deployment update")]);
         /// Updates a deployment, like POST.
         PUT "/deployment-updates/{id}/update/initiate", DeploymentUpdateCreate =>
             Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS).idempotent()
-                .audited("blueprint_id inputs:keys reset_inputs preview reinstall_list skip_install skip_uninstall \
-                    skip_reinstall skip_drift_check skip_heal force_reinstall reinstall_on_failure ignore_failure \
-                    install_first update_plugins runtime_only_evaluation auto_correct_types force \
-                    allow_reinstall reevaluate_active_statuses");
+                .audited("start deployment update", "blueprint_id inputs:keys reset_inputs preview reinstall_list \
+                    skip_install skip_uninstall skip_reinstall skip_drift_check skip_heal force_reinstall \
+                    reinstall_on_failure ignore_failure install_first update_plugins runtime_only_evaluation \
+                    auto_correct_types force allow_reinstall reevaluate_active_statuses")
+                .actions(&[("preview", "true", "preview deployment update")]);
         /// Returns a deployment update. It does nothing else, because the update's workflow finalizes it.
         POST "/deployment-updates/{id}/update/finalize", DeploymentUpdateCreate => Session::update_get(id: Path)
-            .audited("");
+            .audited("finalize deployment update", "");
         /// Lists the changes of the number of node instances.
         GET "/deployment-modifications", DeploymentModificationList => list<Modification>(selection: Raw);
         /// Starts to add or remove node instances.
         POST "/deployment-modifications", DeploymentModify =>
             Session::modification_start(request: Body)
                 .created().expensive().errors(&[ErrorCode::ExistingStartedModification]).idempotent()
-                .audited("deployment_id nodes context:keys");
+                .audited("start modification", "deployment_id nodes context:keys");
         /// Returns a modification.
         GET "/deployment-modifications/{id}", DeploymentModificationGet =>
             object::get<Modification>(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Finishes a modification, which deletes the removed instances.
         POST "/deployment-modifications/{id}/finish", DeploymentModificationFinish =>
-            Session::modification_end[true](id: Path).errors(&[ErrorCode::ModificationEnded]).audited("");
+            Session::modification_end[true](id: Path).errors(&[ErrorCode::ModificationEnded])
+                .audited("finish modification", "");
         /// Rolls a modification back, which deletes the added instances.
         POST "/deployment-modifications/{id}/rollback", DeploymentModificationRollback =>
-            Session::modification_end[false](id: Path).errors(&[ErrorCode::ModificationEnded]).audited("");
+            Session::modification_end[false](id: Path).errors(&[ErrorCode::ModificationEnded])
+                .audited("roll back modification", "");
         /// Lists nodes.
         GET "/nodes", NodeList => nodes(options: Query, selection: Raw).errors(&[ErrorCode::FunctionsEvaluation]);
         /// Lists node instances.
@@ -80,7 +84,8 @@ pub(super) fn routes() -> Vec<Route> {
             // The store retries this single write during a failover, which it cannot do inside a transaction.
             Session::node_instance_update(id: Path, options: Query, request: Body).without_transaction()
                 .body_limit(property_limit::MAX_REQUEST_BYTES)
-                .audited_for_users("force version state runtime_properties:keys system_properties:keys");
+                .audited_for_users("update node instance", "force version state runtime_properties:keys \
+                    system_properties:keys");
     }
 }
 

@@ -43,19 +43,19 @@ pub(super) fn routes() -> Vec<Route> {
         PUT "/deployments/{id}", DeploymentCreate =>
             create(id: Path, options: Query, request: Body, parts: Raw).created().expensive().errors(PLAN_ERRORS)
                 .idempotent()
-                .audited("private_resource blueprint_id inputs:keys display_name site_name labels \
-                    skip_plugins_validation runtime_only_evaluation auto_correct_types visibility");
+                .audited("create deployment", "private_resource blueprint_id inputs:keys display_name site_name \
+                    labels skip_plugins_validation runtime_only_evaluation auto_correct_types visibility");
         /// Returns a deployment.
         GET "/deployments/{id}", DeploymentGet =>
             get(id: Path, options: Query, fields: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Changes the labels, display name or owner of a deployment.
         PATCH "/deployments/{id}", DeploymentUpdate =>
             Session::deployment_edit(id: Path, request: Body).errors(&[ErrorCode::ParentNotFound])
-                .audited("display_name creator labels deletion_protection");
+                .audited("update deployment", "display_name creator labels deletion_protection");
         /// Deletes an uninstalled deployment, with its executions and files.
         DELETE "/deployments/{id}", DeploymentDelete =>
             Session::deployment_delete(id: Path, options: Query).errors(&[ErrorCode::DependentExists])
-                .audited("force ignore_live_nodes recursive delete_logs delete_db_mode");
+                .audited("delete deployment", "force ignore_live_nodes recursive delete_logs delete_db_mode");
         /// Evaluates the outputs of a deployment.
         GET "/deployments/{id}/outputs", DeploymentModificationOutputs =>
             Session::deployment_outputs(id: Path).errors(&[ErrorCode::FunctionsEvaluation]);
@@ -66,13 +66,21 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/deployments/{id}/policies", DeploymentGet => Session::deployment_policies(id: Path);
         /// Pauses, resumes or releases policies of a deployment.
         POST "/deployments/{id}/policies", ExecutionStart =>
-            Session::deployment_policies_change(id: Path, request: Body).audited("action group name");
+            Session::deployment_policies_change(id: Path, request: Body)
+                .audited("control policies", "action group name")
+                .actions(&[
+                    ("action", "pause", "pause policies"),
+                    ("action", "resume", "resume policies"),
+                    ("action", "release", "release policies"),
+                ]);
         /// Widens the visibility of a deployment.
         PATCH "/deployments/{id}/set-visibility", DeploymentSetVisibility =>
-            Session::visibility_set<Deployment>(id: Path, request: Body).audited("visibility private_resource");
+            Session::visibility_set<Deployment>(id: Path, request: Body)
+                .audited("set visibility", "visibility private_resource");
         /// Assigns a deployment to a site, or detaches it from its site.
         POST "/deployments/{id}/set-site", DeploymentSetSite =>
-            Session::deployment_site_set(id: Path, request: Body).audited("site_name detach_site");
+            Session::deployment_site_set(id: Path, request: Body).audited("set site", "site_name detach_site")
+                .actions(&[("detach_site", "true", "detach site")]);
         /// Evaluates intrinsic functions in the context of a deployment.
         POST "/evaluate/functions", FunctionsEvaluate =>
             Session::functions_evaluate(request: SecretBody).errors(&[ErrorCode::FunctionsEvaluation])
@@ -86,39 +94,44 @@ pub(super) fn routes() -> Vec<Route> {
         /// members.
         PUT "/deployment-groups/{id}", DeploymentGroupCreate =>
             Session::deployment_group_put(id: Path, request: Body).expensive().errors(PLAN_ERRORS).idempotent()
-                .audited("visibility private_resource description blueprint_id default_inputs:keys labels \
-                    deployment_ids deployments_from_group filter_id filter_rules new_deployments:keys");
+                .audited("save deployment group", "visibility private_resource description blueprint_id \
+                    default_inputs:keys labels deployment_ids deployments_from_group filter_id filter_rules \
+                    new_deployments:keys");
         /// Adds deployments to a group and removes others.
         PATCH "/deployment-groups/{id}", DeploymentGroupUpdate =>
             Session::deployment_group_members_change(id: Path, request: Body).expensive().errors(PLAN_ERRORS)
                 .idempotent()
-                .audited("add.deployment_ids add.deployments_from_group add.filter_id add.filter_rules \
-                    add.new_deployments:keys remove.deployment_ids remove.deployments_from_group remove.filter_id \
-                    remove.filter_rules");
+                .audited("change group members", "add.deployment_ids add.deployments_from_group add.filter_id \
+                    add.filter_rules add.new_deployments:keys remove.deployment_ids remove.deployments_from_group \
+                    remove.filter_id remove.filter_rules")
+                .actions(&[("add", "*", "add deployments"), ("remove", "*", "remove deployments")]);
         /// Deletes a deployment group.
         DELETE "/deployment-groups/{id}", DeploymentGroupDelete =>
             Session::deployment_group_delete(id: Path, options: Query).errors(&[ErrorCode::DependentExists])
-                .audited("delete_deployments force ignore_live_nodes recursive delete_logs delete_db_mode");
+                .audited("delete deployment group", "delete_deployments force ignore_live_nodes recursive \
+                    delete_logs delete_db_mode");
         /// Lists the dependencies between deployments.
         GET "/deployments/inter-deployment-dependencies", InterDeploymentDependencyList =>
             list<Dependency>(selection: Raw);
         /// Records that one deployment depends on another.
         PUT "/deployments/inter-deployment-dependencies", InterDeploymentDependencyCreate =>
             Session::dependency_create(request: Body)
-                .audited("dependency_creator source_deployment target_deployment target_deployment_func:hidden \
-                    external_source:hidden external_target:hidden");
+                .audited("add dependency", "dependency_creator source_deployment target_deployment \
+                    target_deployment_func:hidden external_source:hidden external_target:hidden");
         /// Records several dependencies of one deployment.
         POST "/deployments/inter-deployment-dependencies", InterDeploymentDependencyCreate =>
             Session::dependencies_create(request: Body)
-                .audited("source_deployment_id inter_deployment_dependencies:hidden");
+                .audited("add dependencies", "source_deployment_id inter_deployment_dependencies:hidden");
         /// Deletes a dependency.
         DELETE "/deployments/inter-deployment-dependencies", InterDeploymentDependencyDelete =>
             Session::dependency_delete(request: Body)
-                .audited("dependency_creator source_deployment target_deployment target_deployment_func:hidden \
-                    external_source:hidden external_target:hidden is_component_deletion");
+                .audited("remove dependency", "dependency_creator source_deployment target_deployment \
+                    target_deployment_func:hidden external_source:hidden external_target:hidden \
+                    is_component_deletion");
         /// Replaces all dependencies of a deployment.
         PUT "/deployments/{id}/inter-deployment-dependencies", InterDeploymentDependencyCreate =>
-            Session::dependencies_replace(id: Path, request: Body).audited("inter_deployment_dependencies:hidden");
+            Session::dependencies_replace(id: Path, request: Body)
+                .audited("replace dependencies", "inter_deployment_dependencies:hidden");
     }
 }
 

@@ -21,12 +21,12 @@ pub(super) fn routes() -> Vec<Route> {
         /// Stores events and logs of an execution.
         POST "/events", EventCreate =>
             post(request: LenientBody).created().or_status(&[204]).body_limit(POST_BYTES_MAX).without_transaction()
-                .audited_for_users("execution_id execution_group_id events:hidden logs:hidden manager_name \
-                    agent_name");
+                .audited_for_users("add events", "execution_id execution_group_id events:hidden logs:hidden \
+                    manager_name agent_name");
         /// Deletes the events of a deployment. `deployment_id` and `type` are required. The only item is the number
         /// deleted.
         DELETE "/events", EventDelete => delete(selection: Raw)
-            .audited("_range _all_tenants type execution_id deployment_id workflow_id");
+            .audited("delete events", "_range _all_tenants type execution_id deployment_id workflow_id");
     }
 }
 

@@ -30,20 +30,29 @@ pub(super) fn routes() -> Vec<Route> {
         /// Starts, queues or schedules a workflow on a deployment.
         POST "/executions", ExecutionStart =>
             Session::execution_start(request: Body).created().errors(START_ERRORS).idempotent()
-                .audited("deployment_id workflow_id id parameters:keys allow_custom_parameters force queue dry_run \
-                    scheduled_time wait_after_fail");
+                .audited("start execution", "deployment_id workflow_id id parameters:keys allow_custom_parameters \
+                    force queue dry_run scheduled_time wait_after_fail")
+                .actions(&[("dry_run", "true", "start dry run"), ("scheduled_time", "*", "schedule execution")]);
         /// Returns the instances that a request to start a workflow would create, change or delete.
         POST "/execution-previews", ExecutionStart =>
             Session::execution_preview(request: Body).errors(START_ERRORS).read_only();
         /// Deletes finished executions with their events.
         DELETE "/executions", ExecutionDelete => delete(filters: Query, selection: Raw, request: Body)
-            .audited("_range _all_tenants id workflow_id status deployment_id created_by keep_last to_datetime");
+            .audited("delete executions", "_range _all_tenants id workflow_id status deployment_id created_by \
+                keep_last to_datetime");
         /// Returns an execution, and what it is waiting for.
         GET "/executions/{id}", ExecutionGet =>
             get(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Cancels or resumes an execution.
         POST "/executions/{id}", ExecutionCancel => Session::execution_control(id: Path, request: Body).idempotent()
-            .audited("action");
+            .audited("control execution", "action")
+            .actions(&[
+                ("action", "cancel", "cancel execution"),
+                ("action", "force-cancel", "force-cancel execution"),
+                ("action", "kill", "kill execution"),
+                ("action", "resume", "resume execution"),
+                ("action", "force-resume", "force-resume execution"),
+            ]);
         /// Returns whether an execution has left the queue.
         GET "/executions/{id}/should-start", ExecutionShouldStart => Session::execution_should_start(id: Path);
         /// Lists execution groups.
@@ -51,18 +60,26 @@ pub(super) fn routes() -> Vec<Route> {
         /// Starts a workflow on several deployments.
         POST "/execution-groups", ExecutionGroupCreate =>
             Session::execution_group_start(request: Body).errors(START_ERRORS).idempotent()
-                .audited("workflow_id deployment_group_id deployment_ids default_parameters:keys parameters:keys \
-                    force concurrency");
+                .audited("start execution group", "workflow_id deployment_group_id deployment_ids \
+                    default_parameters:keys parameters:keys force concurrency");
         /// Returns an execution group.
         GET "/execution-groups/{id}", ExecutionGroupGet =>
             object::get<ExecutionGroup>(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Cancels or resumes the executions of a group.
         POST "/execution-groups/{id}", ExecutionGroupCancel =>
-            Session::execution_group_control(id: Path, request: Body).idempotent().audited("action");
+            Session::execution_group_control(id: Path, request: Body).idempotent()
+                .audited("control execution group", "action")
+                .actions(&[
+                    ("action", "cancel", "cancel execution group"),
+                    ("action", "force-cancel", "force-cancel execution group"),
+                    ("action", "kill", "kill execution group"),
+                    ("action", "resume", "resume execution group"),
+                    ("action", "force-resume", "force-resume execution group"),
+                ]);
         /// Changes the concurrency or the outcome groups of an execution group.
         PATCH "/execution-groups/{id}", ExecutionGroupUpdate =>
             Session::execution_group_update(id: Path, request: Body)
-                .audited("concurrency success_group_id failure_group_id");
+                .audited("update execution group", "concurrency success_group_id failure_group_id");
         /// Lists schedules.
         GET "/execution-schedules", ExecutionScheduleList => schedules(selection: Raw);
         /// Returns a schedule with its next occurrences.
@@ -70,16 +87,17 @@ pub(super) fn routes() -> Vec<Route> {
         /// Creates a schedule, which runs with the caller's permissions.
         PUT "/execution-schedules/{id}", ExecutionScheduleCreate =>
             Session::schedule_create(id: Path, of: Query, request: Body).created().errors(START_ERRORS).idempotent()
-                .audited("deployment_id workflow_id parameters:keys execution_arguments since until recurrence count \
-                    weekdays rrule slip stop_on_fail enabled");
+                .audited("create schedule", "deployment_id workflow_id parameters:keys execution_arguments since \
+                    until recurrence count weekdays rrule slip stop_on_fail enabled");
         /// Changes a schedule.
         PATCH "/execution-schedules/{id}", ExecutionScheduleCreate =>
             Session::schedule_update(id: Path, of: Query, request: Body).created().errors(START_ERRORS)
-                .audited("deployment_id workflow_id parameters:keys execution_arguments since until recurrence count \
-                    weekdays rrule slip stop_on_fail enabled");
+                .audited("update schedule", "deployment_id workflow_id parameters:keys execution_arguments since \
+                    until recurrence count weekdays rrule slip stop_on_fail enabled")
+                .actions(&[("enabled", "false", "pause schedule"), ("enabled", "true", "resume schedule")]);
         /// Deletes a schedule.
         DELETE "/execution-schedules/{id}", ExecutionScheduleCreate =>
-            Session::schedule_delete(id: Path, of: Query).audited("deployment_id");
+            Session::schedule_delete(id: Path, of: Query).audited("delete schedule", "deployment_id");
     }
 }
 

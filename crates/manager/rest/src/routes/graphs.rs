@@ -26,11 +26,11 @@ pub(super) fn routes() -> Vec<Route> {
         /// Stores a task graph. Only the process of the execution's workflow may do this.
         POST "/tasks_graphs", Operations =>
             Session::graph_create(request: LenientBody).created().body_limit(GRAPH_BYTES_MAX).precondition(is_workflow)
-                .audited_for_users("name operations:hidden");
+                .audited_for_users("create task graph", "name operations:hidden");
         /// Stores a task graph. The Python client repeats the path segment.
         POST "/tasks_graphs/tasks_graphs", Operations =>
             Session::graph_create(request: LenientBody).created().body_limit(GRAPH_BYTES_MAX).precondition(is_workflow)
-                .audited_for_users("name operations:hidden");
+                .audited_for_users("create task graph", "name operations:hidden");
         /// Lists the tasks of graphs.
         GET "/operations", Operations => operations(filters: Query, selection: Raw);
         /// Returns a task.
@@ -39,15 +39,15 @@ pub(super) fn routes() -> Vec<Route> {
         /// Adds a task to a graph. Only the process of the execution's workflow may do this.
         PUT "/operations/{id}", Operations => Session::operation_create(id: Path, request: LenientBody).created()
             .body_limit(GRAPH_BYTES_MAX)
-            .audited_for_users("graph_id name type state dependencies parameters:keys");
+                .audited_for_users("create operation", "graph_id name type state dependencies parameters:keys");
         /// Stores the state of a task, as reported by its workflow process or its agent.
         PATCH "/operations/{id}", Operations =>
             operation_update(id: Path, request: LenientBody, state: Raw, parts: Raw).body_limit(GRAPH_BYTES_MAX)
-                .audited_for_users("state result:hidden exception:hidden exception_causes:hidden");
+                .audited_for_users("update operation", "state result:hidden exception:hidden exception_causes:hidden");
         /// Stores the status of an execution, as reported by its workflow process.
         PATCH "/executions/{id}", Operations =>
             Session::execution_status_report(id: Path, request: LenientBody).errors(&[ErrorCode::InvalidStatusUpdate])
-                .audited_for_users("status error:hidden");
+                .audited_for_users("report execution status", "status error:hidden");
     }
 }
 

@@ -45,11 +45,10 @@ pub(crate) fn api() -> Vec<Route> {
         // A workflow recorder updates its memory after each write, so the write must commit immediately.
         without_transaction(graphs::routes()),
         identity::routes(),
-        // Queries and searches use POST, but only read.
-        read_only(metrics::routes()),
+        metrics::routes(),
         organization::routes(),
         plugins::routes(),
-        read_only(searches::routes()),
+        searches::routes(),
         secrets::routes(),
         snapshots::routes(),
         webhooks::routes(),
@@ -57,10 +56,6 @@ pub(crate) fn api() -> Vec<Route> {
     .into_iter()
     .flatten()
     .collect()
-}
-
-fn read_only(routes: Vec<Route>) -> Vec<Route> {
-    routes.into_iter().map(Route::read_only).collect()
 }
 
 fn without_transaction(routes: Vec<Route>) -> Vec<Route> {

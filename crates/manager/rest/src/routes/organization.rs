@@ -22,12 +22,12 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/sites/{name}", SiteGet => Session::get<Site>(name: Path);
         /// Creates a site.
         PUT "/sites/{name}", SiteCreate => Session::site_create(name: Path, request: Body)
-            .audited("location visibility private_resource");
+            .audited("create site", "location visibility private_resource");
         /// Renames or moves a site, or widens its visibility.
         POST "/sites/{name}", SiteUpdate => Session::site_update(name: Path, request: Body)
-            .audited("new_name location visibility private_resource");
+            .audited("update site", "new_name location visibility private_resource");
         /// Deletes a site, and detaches its deployments.
-        DELETE "/sites/{name}", SiteDelete => Session::site_delete(name: Path).audited("");
+        DELETE "/sites/{name}", SiteDelete => Session::site_delete(name: Path).audited("delete site", "");
         /// Lists the saved filters of blueprints.
         GET "/filters/blueprints", FilterList => filters[&BLUEPRINTS](selection: Raw);
         /// Returns a filter of blueprints.
@@ -35,13 +35,14 @@ pub(super) fn routes() -> Vec<Route> {
         /// Saves a filter of blueprints.
         PUT "/filters/blueprints/{id}", FilterCreate =>
             Session::filter_create[&BLUEPRINTS](id: Path, request: Body).errors(&[ErrorCode::InvalidFilterRule])
-                .audited("filter_rules visibility private_resource");
+                .audited("create filter", "filter_rules visibility private_resource");
         /// Changes a filter of blueprints. New rules replace the existing rules of the same type.
         PATCH "/filters/blueprints/{id}", FilterUpdate =>
             Session::filter_update[&BLUEPRINTS](id: Path, request: Body).errors(&[ErrorCode::InvalidFilterRule])
-                .audited("filter_rules visibility private_resource");
+                .audited("update filter", "filter_rules visibility private_resource");
         /// Deletes a filter of blueprints.
-        DELETE "/filters/blueprints/{id}", FilterDelete => Session::filter_delete[&BLUEPRINTS](id: Path).audited("");
+        DELETE "/filters/blueprints/{id}", FilterDelete => Session::filter_delete[&BLUEPRINTS](id: Path)
+            .audited("delete filter", "");
         /// Lists the label keys of blueprints.
         GET "/labels/blueprints", LabelsList => label_keys<Blueprint>(options: Query, selection: Raw);
         /// Lists the values that one label has on blueprints.
@@ -53,13 +54,14 @@ pub(super) fn routes() -> Vec<Route> {
         /// Saves a filter of deployments.
         PUT "/filters/deployments/{id}", FilterCreate =>
             Session::filter_create[&DEPLOYMENTS](id: Path, request: Body).errors(&[ErrorCode::InvalidFilterRule])
-                .audited("filter_rules visibility private_resource");
+                .audited("create filter", "filter_rules visibility private_resource");
         /// Changes a filter of deployments. New rules replace the existing rules of the same type.
         PATCH "/filters/deployments/{id}", FilterUpdate =>
             Session::filter_update[&DEPLOYMENTS](id: Path, request: Body).errors(&[ErrorCode::InvalidFilterRule])
-                .audited("filter_rules visibility private_resource");
+                .audited("update filter", "filter_rules visibility private_resource");
         /// Deletes a filter of deployments.
-        DELETE "/filters/deployments/{id}", FilterDelete => Session::filter_delete[&DEPLOYMENTS](id: Path).audited("");
+        DELETE "/filters/deployments/{id}", FilterDelete => Session::filter_delete[&DEPLOYMENTS](id: Path)
+            .audited("delete filter", "");
         /// Lists the label keys of deployments.
         GET "/labels/deployments", LabelsList => label_keys<Deployment>(options: Query, selection: Raw);
         /// Lists the values that one label has on deployments.

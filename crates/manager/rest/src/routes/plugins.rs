@@ -21,7 +21,7 @@ pub(super) fn routes() -> Vec<Route> {
             upload(options: Query, state: Raw, request: Raw)
                 .created().expensive().body_limit(UPLOAD_BYTES_MAX).errors(&[
                     ErrorCode::InvalidPlugin, ErrorCode::UrlNotFound,
-                ]).audited("plugin_archive_url:hidden title id visibility private_resource");
+                ]).audited("upload plugin", "plugin_archive_url:hidden title id visibility private_resource");
         /// Lists plugins.
         GET "/plugins", PluginList => list<Plugin>(selection: Raw);
         /// Returns a plugin.
@@ -30,25 +30,26 @@ pub(super) fn routes() -> Vec<Route> {
         /// Deletes a plugin. With `force`, blueprints may still use it.
         DELETE "/plugins/{id}", PluginDelete =>
             Session::plugin_delete(id: Path, options: OptionalBody).errors(&[ErrorCode::PluginInUse]).without_retry()
-                .audited("force");
+                .audited("delete plugin", "force");
         /// Changes the owner, labels or resource tags of a plugin.
         PATCH "/plugins/{id}", PluginUpload => Session::plugin_update(id: Path, request: Body)
-            .audited("creator labels blueprint_labels resource_tags:keys");
+            .audited("update plugin", "creator labels blueprint_labels resource_tags:keys");
         /// Installs a plugin on managers and agents before its first use.
         POST "/plugins/{id}", PluginUpload =>
             Session::plugin_install(id: Path, request: Body).errors(&[ErrorCode::UnknownAction]).without_retry()
-                .audited("action managers agents");
+                .audited("install plugin", "action managers agents");
         /// Stores the state of a plugin on one manager or agent.
         PUT "/plugins/{id}", Access::Handler(PluginUpload, "not for executions") =>
             Session::plugin_state_set(id: Path, report: Body).precondition(may_report_state)
-                .audited("manager agent state error:hidden");
+                .audited("report plugin state", "manager agent state error:hidden");
         /// Downloads the wagon of a plugin.
         GET "/plugins/{id}/archive", PluginDownload => archive(id: Path, options: Query);
         /// Downloads the YAML file of a plugin.
         GET "/plugins/{id}/yaml", PluginDownload => yaml(id: Path, options: Query);
         /// Widens the visibility of a plugin.
         PATCH "/plugins/{id}/set-visibility", ResourceSetVisibility =>
-            Session::visibility_set<Plugin>(id: Path, request: Body).audited("visibility private_resource");
+            Session::visibility_set<Plugin>(id: Path, request: Body)
+                .audited("set visibility", "visibility private_resource");
         /// Lists updates of plugins.
         GET "/plugins-updates", PluginsUpdateList => list<PluginsUpdate>(selection: Raw);
         /// Returns an update of plugins.
@@ -58,11 +59,11 @@ pub(super) fn routes() -> Vec<Route> {
         POST "/plugins-updates/{id}/update/initiate", PluginsUpdateCreate =>
             Session::plugins_update_start(id: Path, request: Body)
                 .expensive().errors(&[ErrorCode::PluginsUpdateFailed]).idempotent()
-                .audited("plugin_names to_latest to_minor all_to_latest all_to_minor all_tenants force \
-                    auto_correct_types reevaluate_active_statuses");
+                .audited("start plugins update", "plugin_names to_latest to_minor all_to_latest all_to_minor \
+                    all_tenants force auto_correct_types reevaluate_active_statuses");
         /// Returns an update of plugins. It does nothing else, because the managers finalize it.
         POST "/plugins-updates/{id}/update/finalize", PluginsUpdateCreate => Session::get<PluginsUpdate>(id: Path)
-            .audited("");
+            .audited("finalize plugins update", "");
     }
 }
 

@@ -18,29 +18,33 @@ pub(super) fn routes() -> Vec<Route> {
     routes! {
         /// Searches blueprints.
         POST "/searches/blueprints", BlueprintList =>
-            plain<Blueprint>[&rules::BLUEPRINTS](selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+            plain<Blueprint>[&rules::BLUEPRINTS](selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule])
+                .read_only();
         /// Searches deployments.
         POST "/searches/deployments", DeploymentList =>
-            deployments(selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+            deployments(selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]).read_only();
         /// Searches nodes.
         POST "/searches/nodes", NodeList =>
-            nodes(options: Query, selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+            nodes(options: Query, selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]).read_only();
         /// Searches node instances.
         POST "/searches/node-instances", NodeInstanceList =>
-            node_instances(options: Query, selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+            node_instances(options: Query, selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule])
+                .read_only();
         /// Searches secrets.
         POST "/searches/secrets", SecretList =>
-            plain<Secret>[&rules::SECRETS](selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+            plain<Secret>[&rules::SECRETS](selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule])
+                .read_only();
         /// Searches the types of nodes.
         POST "/searches/node-types", NodeList =>
-            node_types(selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+            node_types(selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]).read_only();
         /// Searches the scaling groups of deployments.
-        POST "/searches/scaling-groups", DeploymentGet => scaling_groups(selection: Raw, search: Body);
+        POST "/searches/scaling-groups", DeploymentGet => scaling_groups(selection: Raw, search: Body).read_only();
         /// Searches the capabilities that deployments declare.
-        POST "/searches/capabilities", DeploymentCapabilities => capabilities(selection: Raw, search: Body);
+        POST "/searches/capabilities", DeploymentCapabilities => capabilities(selection: Raw, search: Body)
+                .read_only();
         /// Lists the workflows of the matching deployments, each name once.
         POST "/searches/workflows", DeploymentList =>
-            workflows(selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]);
+            workflows(selection: Raw, search: Body).errors(&[ErrorCode::InvalidFilterRule]).read_only();
         /// Lists the workflows of deployments, each name once.
         GET "/workflows", DeploymentList => all_workflows(selection: Raw).errors(&[ErrorCode::NotFound]);
     }

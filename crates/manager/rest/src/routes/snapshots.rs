@@ -29,26 +29,27 @@ pub(super) fn routes() -> Vec<Route> {
         PUT "/snapshots/{id}", SnapshotCreate =>
             Session::snapshot_create(id: Path, request: Body).created().errors(&[ErrorCode::SnapshotAction])
                 .idempotent()
-                .audited("include_logs include_events include_metrics visibility private_resource include_credentials \
-                    queue legacy listener_timeout");
+                .audited("create snapshot", "include_logs include_events include_metrics visibility private_resource \
+                    include_credentials queue legacy listener_timeout");
         /// Sets the status of a snapshot that another program creates.
         PATCH "/snapshots/{id}", SnapshotStatusUpdate => Session::snapshot_status_set(id: Path, request: Body)
-            .audited("status error:hidden");
+            .audited("set snapshot status", "status error:hidden");
         /// Deletes a snapshot.
         DELETE "/snapshots/{id}", SnapshotDelete =>
-            Session::snapshot_delete(id: Path).errors(&[ErrorCode::DependentExists]).audited("");
+            Session::snapshot_delete(id: Path).errors(&[ErrorCode::DependentExists]).audited("delete snapshot", "");
         /// Downloads a snapshot.
         GET "/snapshots/{id}/archive", SnapshotDownload => download(id: Path).errors(&[ErrorCode::SnapshotAction]);
         /// Uploads a snapshot of Conclave or Cloudify.
         PUT "/snapshots/{id}/archive", SnapshotUpload =>
             upload(id: Path, options: Query, state: Raw, request: Raw)
                 .created().expensive().errors(&[ErrorCode::SnapshotAction, ErrorCode::UrlNotFound])
-                .audited("snapshot_archive_url:hidden visibility private_resource");
+                .audited("upload snapshot", "snapshot_archive_url:hidden visibility private_resource");
         /// Starts to replace all data with that of a snapshot, and returns the execution. Only the first administrator
         /// may do this.
         POST "/snapshots/{id}/restore", SnapshotRestore =>
             Session::snapshot_restore(id: Path, request: Body).errors(&[ErrorCode::SnapshotAction]).idempotent()
-                .audited("force restore_certificates no_reboot ignore_plugin_failure recreate_deployments_envs");
+                .audited("restore snapshot", "force restore_certificates no_reboot ignore_plugin_failure \
+                    recreate_deployments_envs");
         /// Returns whether a restore is `running` or `not-running`.
         GET "/snapshot-status", Access::Open => restore_status().errors(&[ErrorCode::Unavailable]);
         /// Lists log bundles.
@@ -57,9 +58,11 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/log-bundles/{id}", LogBundleGet => Session::get<LogBundle>(id: Path);
         /// Starts to collect the logs of all nodes, and returns the execution.
         PUT "/log-bundles/{id}", LogBundleCreate =>
-            Session::log_bundle_create(id: Path, request: Body).created().idempotent().audited("queue");
+            Session::log_bundle_create(id: Path, request: Body).created().idempotent()
+                .audited("create log bundle", "queue");
         /// Deletes a log bundle.
-        DELETE "/log-bundles/{id}", LogBundleDelete => Session::log_bundle_delete(id: Path).audited("");
+        DELETE "/log-bundles/{id}", LogBundleDelete => Session::log_bundle_delete(id: Path)
+            .audited("delete log bundle", "");
         /// Downloads a log bundle.
         GET "/log-bundles/{id}/archive", LogBundleDownload =>
             download_logs(id: Path).errors(&[ErrorCode::LogBundleAction]);

@@ -14,14 +14,14 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/webhooks/{name}", WebhookList => Session::get<Webhook>(name: Path);
         /// Creates a webhook or replaces its settings. The response has the secret for the signature.
         PUT "/webhooks/{name}", WebhookCreate => Session::webhook_put(name: Path, request: SecretBody)
-            .audited("url:hidden format events workflows labels secret:hidden authorization:hidden console_url:hidden \
-                ca_cert:hidden");
+            .audited("save webhook", "url:hidden format events workflows labels secret:hidden authorization:hidden \
+                console_url:hidden ca_cert:hidden");
         /// Deletes a webhook and its pending deliveries.
-        DELETE "/webhooks/{name}", WebhookDelete => Session::webhook_delete(name: Path).audited("");
+        DELETE "/webhooks/{name}", WebhookDelete => Session::webhook_delete(name: Path).audited("delete webhook", "");
         /// Lists the last 1,000 deliveries of a webhook, newest first.
         GET "/webhooks/{name}/deliveries", WebhookList => Session::webhook_deliveries(name: Path);
         /// Sends a test event, and returns the result.
         POST "/webhooks/{name}/test", WebhookCreate => Session::webhook_test(name: Path).expensive().without_retry()
-            .audited("");
+            .audited("test webhook", "");
     }
 }

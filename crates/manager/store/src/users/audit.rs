@@ -1,38 +1,103 @@
-//! The audit log of changes made through the API.
+//! The audit log.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use conclave_model::{AuditSubject, JsonObject};
 use conclave_types::ExecutionId;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 use tokio_postgres::types::{Json, ToSql};
+use uuid::Uuid;
 
 use crate::connection::Transaction;
+use crate::connection::pool::KEEP_REVISION;
 use crate::list::classify_query_error;
 use crate::users::authority::Bookkeeping;
 use crate::{Store, StoreError};
 
-/// A request that changed a resource or attempted to.
-#[derive(Debug, Clone, PartialEq)]
+/// An action that was performed or attempted.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AuditRecord {
     /// Name of the user who made the request.
     pub creator: String,
     /// The execution that sent the request on the user's behalf, or else that of the upload which the request made.
     pub execution: Option<ExecutionId>,
-    /// `create`, `update`, `delete` or `export`.
-    pub operation: &'static str,
+    /// A verb and its object, such as `remove member`.
+    pub action: String,
     /// Resource type, such as `deployments`.
     pub kind: String,
     /// The resource's `id` and `tenant_name`, if known.
     pub identifier: AuditSubject,
     /// The fields of the request that its route declares.
     pub changes: JsonObject,
-    /// HTTP method and path.
+    /// HTTP method and path, or the command.
     pub request: String,
-    /// HTTP status code of the response.
+    /// HTTP status code of the response. The view `api_audit_log` derives the outcome from it.
     pub status: u16,
     /// Client address.
     pub source: IpAddr,
+}
+
+impl AuditRecord {
+    /// The status of a command that has not ended.
+    pub const STARTED: u16 = 202;
+    /// The status of a command that was killed. It is nginx's code for a client that has gone.
+    pub const INTERRUPTED: u16 = 499;
+
+    /// Returns the record of a successful action, without an object.
+    #[must_use]
+    pub fn new(creator: &str, action: &str, kind: &str, source: IpAddr) -> Self {
+        Self {
+            creator: creator.to_owned(),
+            execution: None,
+            action: action.to_owned(),
+            kind: kind.to_owned(),
+            identifier: AuditSubject::default(),
+            changes: JsonObject::new(),
+            request: String::new(),
+            status: 200,
+            source,
+        }
+    }
+
+    /// Returns the record that stands for the refused requests which got no entry of their own.
+    #[must_use]
+    pub fn suppressed(creator: &str, requests: u64, since: Timestamp, last_source: IpAddr) -> Self {
+        let mut record = Self::new(creator, "suppress entries", "audit", last_source);
+        record.status = 429;
+        record.changes.insert("suppressed_requests".into(), requests.into());
+        record.changes.insert("since".into(), since.to_string().into());
+        record
+    }
+
+    /// Returns the action for Cloudify's clients, which expect a single verb for a plain change of the object.
+    fn operation(&self) -> &str {
+        match self.action.split_once(' ') {
+            Some((verb @ ("create" | "update" | "delete" | "export"), _)) => verb,
+            _ => &self.action,
+        }
+    }
+}
+
+/// A record that can be written late, and more than once.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct KeyedAuditRecord {
+    pub key: Uuid,
+    /// The time of the action.
+    pub at: Timestamp,
+    pub record: AuditRecord,
+}
+
+impl KeyedAuditRecord {
+    #[must_use]
+    pub fn new(record: AuditRecord, at: Timestamp) -> Self {
+        Self {
+            key: Uuid::new_v4(),
+            at,
+            record,
+        }
+    }
 }
 
 /// Maximum time by which a record may appear late. Records are not committed in timestamp order.
@@ -46,7 +111,7 @@ pub struct AuditCursor {
     /// Returns only the records of this execution, if set.
     pub execution: Option<String>,
     since: SystemTime,
-    /// Timestamps and IDs of the records at or after `since` that were already returned.
+    /// Times of writing and IDs of the records at or after `since` that were already returned.
     delivered: Vec<(SystemTime, i64)>,
 }
 
@@ -66,19 +131,31 @@ impl Store {
         })
     }
 
-    /// Returns, as JSON, up to 1,000 records that the cursor has not returned yet.
+    /// Returns, as JSON, up to 1,000 records that the cursor has not returned yet, or that have changed since.
     ///
     /// # Errors
     /// Fails if the database cannot be read. The cursor does not advance in that case.
     pub async fn audit_next(&self, cursor: &mut AuditCursor) -> Result<Vec<String>, StoreError> {
-        let sql = "SELECT created_at, id, object::text FROM api_audit_log
-            WHERE created_at >= $1 AND id NOT IN (SELECT unnest($2::bigint[]))
-                AND ($3::text IS NULL OR creator_name = $3) AND ($4::text IS NULL OR execution_id = $4)
-            ORDER BY created_at, id LIMIT 1000";
-        let delivered: Vec<i64> = cursor.delivered.iter().map(|(_, id)| *id).collect();
+        // Each branch reads its own index in order.
+        let branch = |written_at: &str, condition: &str| {
+            format!(
+                "SELECT {written_at} AS written_at, id FROM audit_log
+                WHERE {written_at} >= $1 AND {condition}
+                    AND ({written_at}, id) NOT IN (SELECT * FROM unnest($2::timestamptz[], $3::bigint[]))
+                    AND ($4::text IS NULL OR creator_name = $4) AND ($5::text IS NULL OR execution_id::text = $5)
+                ORDER BY {written_at}, id LIMIT 1000"
+            )
+        };
+        let sql = format!(
+            "SELECT written_at, id, (SELECT object::text FROM api_audit_log a WHERE a.id = found.id)
+            FROM (({}) UNION ALL ({})) found ORDER BY written_at, id LIMIT 1000",
+            branch("created_at", "updated_at IS NULL"),
+            branch("updated_at", "true")
+        );
+        let (times, ids): (Vec<SystemTime>, Vec<i64>) = cursor.delivered.iter().copied().unzip();
         let client = self.client().await?;
         let rows = client
-            .read(sql, &[&cursor.since, &delivered, &cursor.creator, &cursor.execution])
+            .read(&sql, &[&cursor.since, &times, &ids, &cursor.creator, &cursor.execution])
             .await?;
         cursor.delivered.extend(
             rows.iter()
@@ -100,26 +177,52 @@ impl Store {
             .await
             .map(drop)
     }
+
+    /// Appends a record, or updates the entry that has its key. Only one task may write a key.
+    pub async fn audit_put(&self, keyed: &KeyedAuditRecord) -> Result<(), StoreError> {
+        // A count changes every second during a flood, which must not invalidate the caches of all lists.
+        let sql = format!(
+            "WITH existing AS (SELECT id FROM audit_log WHERE updated_at IS NOT NULL AND entry_key = $11),
+            updated AS (UPDATE audit_log SET status = $7, source = $8, changes = $9,
+                    created_at = least($12, clock_timestamp()), updated_at = clock_timestamp()
+                WHERE id IN (TABLE existing) AND $7 <> {started}),
+            uncounted AS ({KEEP_REVISION} AND $7 = 429 AND EXISTS (TABLE existing))
+            INSERT INTO audit_log (creator_name, execution_id, operation, ref_table, ref_identifier, request, status,
+                source, changes, action, entry_key, created_at, updated_at)
+            SELECT $1::text, $2::uuid, $3::text, $4::text, $5::jsonb, $6::text, $7::integer, $8::inet, $9::jsonb,
+                $10::text, $11::uuid, least($12::timestamptz, clock_timestamp()), clock_timestamp()
+            WHERE NOT EXISTS (TABLE existing)",
+            started = AuditRecord::STARTED
+        );
+        let values = keyed.record.values();
+        let mut parameters: Vec<&(dyn ToSql + Sync)> = values.iter().map(|value| &**value as _).collect();
+        parameters.push(&keyed.key);
+        parameters.push(&keyed.at);
+        let client = self.writer(&Bookkeeping).await?;
+        client.write(&sql, &parameters).await.map(drop)
+    }
 }
 
 /// The default time would be the start of the transaction, which an [`AuditCursor`] may have passed long ago.
 const INSERT: &str = "INSERT INTO audit_log
-        (creator_name, execution_id, operation, ref_table, ref_identifier, request, status, source, changes, created_at)
-    VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, clock_timestamp())";
+        (creator_name, execution_id, operation, ref_table, ref_identifier, request, status, source, changes, action,
+        created_at)
+    VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, clock_timestamp())";
 
 impl AuditRecord {
     /// Returns the parameters of [`INSERT`].
-    fn values(&self) -> [Box<dyn ToSql + Send + Sync + '_>; 9] {
+    fn values(&self) -> [Box<dyn ToSql + Send + Sync + '_>; 10] {
         [
             Box::new(&self.creator),
             Box::new(self.execution.map(|id| id.0)),
-            Box::new(self.operation),
+            Box::new(self.operation()),
             Box::new(&self.kind),
             Box::new(Json(&self.identifier)),
             Box::new(&self.request),
             Box::new(i32::from(self.status)),
             Box::new(self.source),
             Box::new(Json(&self.changes)),
+            Box::new(&self.action),
         ]
     }
 }

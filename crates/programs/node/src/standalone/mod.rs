@@ -54,6 +54,7 @@ pub async fn serve_standalone_api(config: &NodeConfig, program: &Path, store: St
     let schema = constant(true, tasks);
     let messaging = Messaging::start(config, &identity, &store, &secrets, &schema, tasks, tasks);
     let settings = LiveSettings::new(config, &identity.cluster_key);
+    let audit = conclave_audit::AuditLog::new(store.clone(), &config.data_dir);
     let inputs = ApplicationInputs {
         config,
         settings: &settings,
@@ -61,6 +62,7 @@ pub async fn serve_standalone_api(config: &NodeConfig, program: &Path, store: St
         identity: &identity,
         tasks,
         store: &store,
+        audit: &audit,
         files: &files,
         secrets: &secrets,
         messaging: &messaging,

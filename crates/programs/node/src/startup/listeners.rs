@@ -38,7 +38,7 @@ pub(super) fn serve_status(
     let status_router = control_plane
         .status_api
         .port_router(origins, identity.member_keys.clone());
-    let consul_router = consul_audit::instrument(control_plane.consul_api.router(), components.storage.store.clone());
+    let consul_router = consul_audit::instrument(control_plane.consul_api.router(), components.storage.audit.clone());
     let router = status_router.merge(consul_router);
     let endpoint = https_endpoint(&startup.tasks.status_port, startup.config.ports.status, &tls, &router);
     serve(&startup.tasks.status_port, "status", listener, tls, router);

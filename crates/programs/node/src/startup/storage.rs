@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use conclave_audit::AuditLog;
 use conclave_backup::CheckedTarget;
 use conclave_consensus::Consensus;
 use conclave_console::WriteAvailability;
@@ -35,6 +36,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Storage {
     pub(super) files: FileSync,
     pub(super) store: Store,
+    pub(super) audit: AuditLog,
     pub(super) guard: Arc<DatabaseGuard>,
     /// This flag is set while writes must wait for a switchover.
     pub(super) write_pause: watch::Receiver<bool>,
@@ -102,6 +104,7 @@ impl Storage {
 
         let messaging = Messaging::start(config, identity, &store, &secrets, &schema, stores, services);
         let storage = Self {
+            audit: AuditLog::new(store.clone(), &config.data_dir),
             files,
             store,
             guard,

@@ -25,6 +25,7 @@ fn application_inputs<'a>(startup: &'a Startup<'_>, storage: &'a Storage) -> App
         identity: startup.identity,
         tasks: &startup.tasks.services,
         store: &storage.store,
+        audit: &storage.audit,
         files: &storage.files,
         secrets: &storage.secrets,
         messaging: &storage.messaging,
