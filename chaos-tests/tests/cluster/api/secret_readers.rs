@@ -228,6 +228,19 @@ node_templates: {node: {type: cloudify.nodes.Root}}";
     let allowed = json!({"labels": [{"system": "ubuntu"}], "inputs": {"password": secret}});
     admin.deploy("allowed", &parent_with(&allowed), &[]).await;
     admin.run("allowed", "install", json!({})).await;
+    admin.send("PUT /secrets/login", json!({"value": "sysop"})).await;
+    let typed = json!({"labels": [{"team": {"get_input": "team"}}], "inputs": {"password": {"get_secret": "login"}}});
+    admin
+        .upload(
+            "typed",
+            &format!("inputs: {{team: {{}}}}\n{}", parent_with(&typed)),
+            &[],
+        )
+        .await;
+    let request = json!({"blueprint_id": "typed", "inputs": {"team": "sysops"}});
+    admin.send("PUT /deployments/typed", request).await;
+    admin.send("DELETE /secrets/copy", Value::Null).await;
+    admin.run("typed", "install", json!({})).await;
     let labelled = json!({"labels": [{"account": secret}], "inputs": {"password": secret}});
     admin.upload("labelled", &parent_with(&labelled), &[]).await;
     let update = "POST /deployment-updates/allowed/update/initiate";

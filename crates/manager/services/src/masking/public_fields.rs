@@ -1,6 +1,7 @@
 //! Keeps the secrets that an execution knows out of the fields that have no mask, such as IDs and labels.
 
-use conclave_model::{BlueprintId, Execution};
+use conclave_model::{BlueprintId, Execution, Label, stored};
+use conclave_store::COMPONENT_LABEL;
 use conclave_types::ExecutionId;
 use serde_json::{Value, json};
 
@@ -44,6 +45,11 @@ impl Session {
             let own = self.store.deployment_info_get(tenant, id).await?;
             let plan = self.store.blueprint_plan_get(&own.blueprint.tenant, &own.blueprint.id);
             texts.push(plan.await?);
+            // A user has typed these inputs, unless a parent has evaluated them.
+            let labels: Vec<Label> = stored::read(&own.labels);
+            if labels.iter().all(|label| label.key != COMPONENT_LABEL) {
+                texts.push(own.inputs);
+            }
             texts.push(json!([
                 own.id,
                 own.display_name,
