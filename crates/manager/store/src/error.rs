@@ -129,8 +129,14 @@ impl StoreError {
         if *code == SqlState::TOO_MANY_CONNECTIONS {
             return Self::Unavailable(db.message().to_owned());
         }
-        // This happens in a newly bootstrapped cluster, whose first manager creates the schema just after the database.
-        if [SqlState::UNDEFINED_TABLE, SqlState::INVALID_SCHEMA_NAME].contains(code) {
+        // This happens in a newly bootstrapped cluster, whose first manager creates the schema just after the database,
+        // and while the first upgraded node migrates it.
+        let missing = [
+            SqlState::UNDEFINED_TABLE,
+            SqlState::UNDEFINED_COLUMN,
+            SqlState::INVALID_SCHEMA_NAME,
+        ];
+        if missing.contains(code) {
             return Self::Unavailable(format!("its schema is incomplete ({})", db.message()));
         }
         if *code == SqlState::UNIQUE_VIOLATION {

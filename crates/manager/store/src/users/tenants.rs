@@ -87,7 +87,8 @@ impl Store {
             .await
             .map_err(|error| match StoreError::from_write(error) {
                 StoreError::Conflict(_) => StoreError::Conflict(format!(
-                    "tenant `{name}` is not empty: delete its deployments, blueprints and other resources first"
+                    "tenant `{name}` is not empty: delete its deployments, blueprints, webhooks and other resources \
+                     first"
                 )),
                 other => other,
             })?;
