@@ -316,6 +316,7 @@ impl Store {
             )));
         }
         crate::deployments::dependencies::remove_consumer_labels(&transaction, row_id).await?;
+        crate::agents::metric_visibility::keep_series_private(&transaction, row_id).await?;
         transaction
             .write("DELETE FROM deployments WHERE row_id = $1", &[&row_id])
             .await?;

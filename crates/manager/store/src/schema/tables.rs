@@ -69,6 +69,7 @@ pub const TABLES: &[Table] = &[
     user_data("blueprints_filters", Bound::Objects),
     cluster_data("change_feed", Bound::Fixed).repaired(&["until"]),
     cluster_data("changes", Bound::Pruned).repaired(&["at"]),
+    user_data("deleted_private_deployments", Bound::Objects),
     user_data("deployment_group_members", Bound::Objects),
     user_data("deployment_groups", Bound::Objects),
     user_data("deployment_modifications", Bound::Retention),

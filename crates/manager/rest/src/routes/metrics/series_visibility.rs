@@ -26,8 +26,17 @@ impl SeriesVisibility {
         if owners.iter().any(|owner| has_node_of(owner, series)) {
             owners.retain(|owner| has_node_of(owner, series));
         }
-        !owners.is_empty() && owners.iter().all(|owner| owner.is_visible)
+        !owners.is_empty() && owners.iter().all(|owner| owner.is_visible && may_be_own(owner, series))
     }
+}
+
+/// Returns `false` for a series that a deleted private deployment with the same ID may have left.
+fn may_be_own(owner: &SeriesOwner, series: &str) -> bool {
+    let names_instance = |id: &String| series.contains(&format!(".{id}."));
+    owner
+        .only_instances
+        .as_ref()
+        .is_none_or(|ids| ids.iter().any(names_instance))
 }
 
 fn has_node_of(owner: &SeriesOwner, series: &str) -> bool {
@@ -45,10 +54,15 @@ mod tests {
             deployment: deployment.into(),
             nodes: vec![node.into()],
             is_visible,
+            only_instances: None,
         };
         let visibility = SeriesVisibility::new(vec![
             owner("shop", "host", true),
             owner("shop.pay", "host", false),
+            SeriesOwner {
+                only_instances: Some(vec!["host_new".into()]),
+                ..owner("reused", "host", true)
+            },
             owner("bank", "host", false),
             owner("bank.web", "host", true),
             owner("bank.host", "host_1", true),
@@ -60,6 +74,8 @@ mod tests {
             ("shop.pay.removed.removed_1.cpu", false),
             ("bank.web.host.host_1.cpu", true),
             ("bank.host.host_1.cpu", false),
+            ("reused.host.host_new.cpu", true),
+            ("reused.host.host_old.cpu", false),
             ("deleted.host.host_1.cpu", false),
             ("", false),
         ] {

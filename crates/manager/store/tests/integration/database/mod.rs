@@ -17,6 +17,7 @@ mod retention;
 mod safeguards;
 mod schedule_backlog;
 mod schema;
+mod series_owners;
 mod stale_health;
 mod steps;
 mod tables;
