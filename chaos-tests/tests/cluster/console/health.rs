@@ -129,7 +129,7 @@ async fn pages_show_the_true_health_of_deployments() {
             "audit",
             "/audit?ref_table=deployments",
             "tbody tr:first-child",
-            "Rejected (400)",
+            "Refused (400)",
         ),
     ] {
         estate.open(page).wait_for_text(selector, text);

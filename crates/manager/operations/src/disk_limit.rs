@@ -14,6 +14,7 @@ use crate::outcome::OperationError;
 /// The space that an operation of an uninstall may still add once its tenant is over the limit.
 const UNINSTALL_ALLOWANCE_BYTES: u64 = 1 << 30;
 const UNINSTALL_ALLOWANCE_INODES: u64 = 10_000;
+const UNINSTALL_ADVICE: &str = "The operations of `uninstall` still run, and can delete the tenant's files in /tmp";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A measurement is cached for this multiple of the time that it took.
 const CACHE_TTL_FACTOR: u32 = 20;
@@ -58,12 +59,12 @@ impl DiskLimit {
             Ok(Some((size, _))) if size <= allowed => Ok(()),
             Ok(Some((count, limit))) if resource == Resource::Inodes => Err(OperationError::non_recoverable(format!(
                 "the directories of tenant {tenant} take {count} inodes on this node, and the limit is {limit}: delete \
-                 unused deployments or the temporary files in {}",
+                 unused deployments or the temporary files in {}. {UNINSTALL_ADVICE}",
                 self.temporary_dir(tenant).display()
             ))),
             Ok(Some((size, limit))) => Err(OperationError::non_recoverable(format!(
                 "the directories of tenant {tenant} take {} MB on this node, and the limit is {} MB: delete unused \
-                 deployments or the temporary files in {}, or raise `operations.tenant_disk`",
+                 deployments or the temporary files in {}, or raise `operations.tenant_disk`. {UNINSTALL_ADVICE}",
                 size >> 20,
                 limit >> 20,
                 self.temporary_dir(tenant).display()

@@ -79,8 +79,10 @@ fn render_outcome(entry: &AuditEntry) -> Markup {
         Some(AuditOutcome::Interrupted) => StatusIcon::Failed.with_label("Interrupted"),
         Some(AuditOutcome::Suppressed) => StatusIcon::Failed.with_label("Suppressed"),
         Some(AuditOutcome::Denied) => failure("Denied"),
+        // A command on a node has no HTTP status.
+        Some(AuditOutcome::Failed) if entry.request.starts_with("conclave ") => StatusIcon::Failed.with_label("Failed"),
         Some(AuditOutcome::Failed) => failure("Failed"),
-        _ if entry.status >= 400 => failure("Rejected"),
+        _ if entry.status >= 400 => failure("Refused"),
         _ => StatusIcon::Succeeded.with_label("Done"),
     }
 }
