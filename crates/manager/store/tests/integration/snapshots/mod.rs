@@ -88,14 +88,15 @@ async fn dump_database(store: &Store) -> Dump {
     (reader.schema(), tables)
 }
 
-/// Converts a dump to that of an earlier schema version, in which `users` lacked the last column.
+/// Converts a dump to that of an earlier schema version, in which `users` lacked its last columns.
 fn with_older_schema((schema, mut tables): Dump) -> Dump {
     let users = tables.iter_mut().find(|(name, ..)| name == "users").unwrap();
-    assert_eq!(users.1.pop().as_deref(), Some("show_getting_started"));
+    let kept = users.1.iter().position(|name| name == "show_getting_started").unwrap();
+    users.1.truncate(kept);
     let rows = String::from_utf8(std::mem::take(&mut users.2)).unwrap();
     let rows = rows
         .lines()
-        .map(|row| row.rsplit_once('\t').unwrap().0.to_owned() + "\n");
+        .map(|row| Vec::from_iter(row.split('\t').take(kept)).join("\t") + "\n");
     users.2 = rows.collect::<String>().into_bytes();
     (schema - 1, tables)
 }
