@@ -150,12 +150,9 @@ impl User<'_> {
         if self.instances().await?.iter().any(is_half_removed) {
             self.require(&Workflow::Uninstall).await?;
         }
-        if self
-            .instances()
-            .await?
-            .iter()
-            .any(|instance| instance.state != "started")
-        {
+        // A deployment that was scaled in to nothing may also have been uninstalled.
+        let instances = self.instances().await?;
+        if instances.is_empty() || instances.iter().any(|instance| instance.state != "started") {
             self.require(&Workflow::Install).await?;
         }
         if self.instances().await?.iter().any(Instance::has_pending_changes) {
