@@ -28,18 +28,32 @@ function markNavigation() {
   });
 }
 
+/** Runs in every document. Marks the document while a form is busy, even if a live update has removed that form. */
+function markSubmissions() {
+  const forms = new Set();
+  const observer = new window.MutationObserver(() => {
+    const isBusy = [...forms].some((form) => form.hasAttribute('aria-busy'));
+    document.documentElement.toggleAttribute('data-submitting', isBusy);
+  });
+  document.addEventListener('submit', ({ target }) => {
+    forms.add(target);
+    observer.observe(target, { attributeFilter: ['aria-busy'] });
+  }, { capture: true });
+}
+
 /**
  * Waits until no form is being submitted and no navigation is pending.
  * A live update can show the result of a form before the form's response arrives and replaces the document.
  */
 async function settle(page) {
-  await page.locator('html:not([data-navigating], :has(form[aria-busy]))').waitFor({ state: 'attached' });
+  await page.locator('html:not([data-navigating], [data-submitting])').waitFor({ state: 'attached' });
   await page.waitForLoadState();
 }
 
 async function serve() {
   const { browser, page, shows } = await open(LOW_CPU_ARGUMENTS);
   await page.addInitScript(markNavigation);
+  await page.addInitScript(markSubmissions);
   const complaints = [];
   page.on('pageerror', (error) => complaints.push(`${error}`));
   page.on('console', (line) => {
