@@ -17,6 +17,7 @@ node_templates:
         own: {get_attribute: [SELF, node_instance_id]}
         named: {get_attribute: [app, node_instance_id]}
         peer: {get_attribute: [peer, node_instance_id]}
+        all: {get_attributes_list: [SELF, node_instance_id]}
     relationships:
       - {type: cloudify.relationships.contained_in, target: host}
       - type: cloudify.relationships.connected_to
@@ -58,6 +59,7 @@ async fn properties_resolve_scaled_instances_like_inputs() {
         assert_eq!(seen["property"], seen["input"]);
         assert_eq!(seen["property"]["own"], app["id"]);
         assert_eq!(seen["property"]["host"], host["target_id"]);
+        assert!(seen["property"]["all"].as_array().unwrap().contains(&app["id"]));
         assert_eq!(seen["linked"], host["target_id"]);
     }
 }

@@ -29,6 +29,18 @@ pub struct EvaluationContext {
     pub target_node: Option<String>,
 }
 
+impl EvaluationContext {
+    /// Returns the node of `SELF`, `SOURCE` or `TARGET`. As in Cloudify, a client names it in place of the instance.
+    fn node_for(&self, keyword: &str) -> Option<&str> {
+        let node = match keyword {
+            "SELF" => &self.self_node,
+            "SOURCE" => &self.source_node,
+            _ => &self.target_node,
+        };
+        node.as_deref().or_else(|| instance_id_for_keyword(self, keyword))
+    }
+}
+
 /// The context in which a call is evaluated at run time.
 #[derive(Debug, Clone)]
 pub(crate) enum RuntimeContext {
@@ -290,8 +302,10 @@ impl<'s> RuntimeEvaluator<'s> {
         let name = python::text(node);
         let node = match name.as_str() {
             "SELF" | "SOURCE" | "TARGET" => match site.context {
-                RuntimeContext::Request { keywords, .. } => instance_id_for_keyword(keywords, &name).map(str::to_owned),
-                RuntimeContext::Entity { .. } => None,
+                RuntimeContext::Request { keywords, .. } => keywords.node_for(&name).map(str::to_owned),
+                RuntimeContext::Entity { name: node, .. } => {
+                    node.as_deref().filter(|_| name == "SELF").map(str::to_owned)
+                }
             }
             .ok_or_else(|| {
                 evaluation_error(
