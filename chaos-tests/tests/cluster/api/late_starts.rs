@@ -70,6 +70,11 @@ async fn only_work_on_the_same_instances_supersedes_a_failed_execution() {
     let expected = [later["id"].as_str().unwrap(), "Start install again"];
     api.assert_rejected(&format!("POST {path}"), json!({"action": "resume"}), &expected)
         .await;
+
+    api.send("DELETE /executions?status=terminated", json!({})).await;
+    assert_eq!(api.list("/executions?workflow_id=install").await.len(), 1);
+    api.assert_rejected(&format!("POST {path}"), json!({"action": "resume"}), &expected)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

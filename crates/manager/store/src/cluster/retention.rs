@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use uuid::Uuid;
 
 use crate::executions::execution_states::ENDED;
+use crate::executions::superseded::delete_executions;
 use crate::users::authority::Bookkeeping;
 use crate::{Store, StoreError};
 
@@ -195,9 +196,7 @@ impl Store {
         let has_more_events = transaction.write(&delete_events, &[&ids]).await? == ROWS_PER_BATCH.cast_unsigned();
         if !has_more_events {
             transaction.write(KEEP_FAILURES, &[&ids]).await?;
-            transaction
-                .write("DELETE FROM executions WHERE id = ANY($1)", &[&ids])
-                .await?;
+            delete_executions(&transaction, &ids).await?;
         }
         transaction.commit().await?;
         let mut next = match batch.last() {

@@ -18,7 +18,7 @@ pub(crate) mod remote_tasks;
 pub(crate) mod schedules;
 pub(crate) mod steps;
 pub(crate) mod stopping;
-mod superseded;
+pub(crate) mod superseded;
 pub(crate) mod worker_leases;
 
 use conclave_model::{DeploymentId, TenantName};

@@ -4,6 +4,7 @@
 //! has since been undone, repeat work that has since been finished, or delete a resource that has since been replaced.
 
 use conclave_types::ExecutionId;
+use uuid::Uuid;
 
 use crate::connection::Transaction;
 use crate::deployments::updates::{HAS_OTHER_START, UPDATE_OF_EXECUTION};
@@ -62,6 +63,8 @@ fn reason_sql() -> String {
     );
     format!(
         "{}
+        SELECT superseded_reason FROM execution_admissions WHERE execution_id = $1 AND superseded_reason IS NOT NULL
+        UNION ALL
         SELECT format('Cannot run update %s: the blueprint or the inputs of deployment %s have changed since it was \
             requested, and it could undo that change. Start a new update instead', u.id, d.id)
         {UPDATE_OF_EXECUTION} AND {HAS_OTHER_START}
@@ -123,6 +126,26 @@ pub(super) async fn superseded_reason(
 ) -> Result<Option<String>, StoreError> {
     let found = transaction.read_opt(&reason_sql(), &[&id.0]).await?;
     Ok(found.map(|row| row.get(0)))
+}
+
+/// Deletes ended executions. A stopped execution that remains, and that one of them has superseded, stays superseded.
+pub(crate) async fn delete_executions(transaction: &Transaction<'_>, ids: &[Uuid]) -> Result<(), StoreError> {
+    let earlier = "SELECT id FROM executions stopped JOIN (
+                SELECT deployment_row_id, max(ended_at) AS last_end FROM executions WHERE id = ANY($1) GROUP BY 1) deleted
+            USING (deployment_row_id)
+        WHERE stopped.status IN ('failed', 'cancelled') AND stopped.created_at < deleted.last_end
+        EXCEPT SELECT unnest($1)";
+    let keep_reason =
+        "INSERT INTO execution_admissions (execution_id, respects_dependents, requesters, superseded_reason)
+        VALUES ($1, false, '{}', $2) ON CONFLICT (execution_id) DO UPDATE SET superseded_reason = $2";
+    for row in transaction.read(earlier, &[&ids]).await? {
+        let id: Uuid = row.get(0);
+        if let Some(reason) = superseded_reason(transaction, ExecutionId(id)).await? {
+            transaction.write(keep_reason, &[&id, &reason]).await?;
+        }
+    }
+    let delete = "DELETE FROM executions WHERE id = ANY($1)";
+    transaction.write(delete, &[&ids]).await.map(drop)
 }
 
 impl Store {

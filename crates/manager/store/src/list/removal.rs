@@ -2,10 +2,12 @@
 
 use conclave_types::ExecutionId;
 use jiff::Timestamp;
+use uuid::Uuid;
 
 use super::{ListQuery, Resource, classify_query_error, conditions};
 use crate::cluster::retention::IS_UNREFERENCED;
 use crate::executions::execution_states::ENDED;
+use crate::executions::superseded::delete_executions;
 use crate::{Authority, Store, StoreError, WritableCluster, WritableScope};
 
 impl Store {
@@ -73,17 +75,21 @@ impl Store {
         let until = conditions.bind(until);
         let keep = conditions.bind(i64::from(keep));
         let sql = format!(
-            "DELETE FROM executions WHERE id IN (SELECT e.id FROM executions e
+            "SELECT id FROM executions WHERE id IN (SELECT e.id FROM executions e
                 WHERE e.id IN (SELECT id::uuid FROM api_executions{})
                     AND e.status IN {ENDED}
                     AND (${until}::timestamptz IS NULL OR e.created_at <= ${until})
                     AND {IS_UNREFERENCED}
-                ORDER BY e.created_at DESC, e.id OFFSET ${keep}) RETURNING id",
+                ORDER BY e.created_at DESC, e.id OFFSET ${keep}) AND status IN {ENDED} FOR UPDATE",
             conditions.where_clause()
         );
-        let client = self.writer(scope).await?;
-        let rows = client.write_rows(&sql, &conditions.parameters()).await?;
-        Ok(rows.iter().map(|row| ExecutionId(row.get(0))).collect())
+        let mut client = self.writer(scope).await?;
+        let transaction = client.transaction().await?;
+        let rows = transaction.read(&sql, &conditions.parameters()).await?;
+        let ids: Vec<Uuid> = rows.iter().map(|row| row.get(0)).collect();
+        delete_executions(&transaction, &ids).await?;
+        transaction.commit().await?;
+        Ok(ids.into_iter().map(ExecutionId).collect())
     }
 }
 
