@@ -8,11 +8,22 @@ imports: [cloudify/types/types.yaml, 'plugin:conclave-test-plugin']
 node_templates: {a: {type: conclave.nodes.Test}}
 ";
 
+/// Returns the version of the deployment's plugin, and checks that the deployment has only that version's label.
 async fn version(api: &Api) -> Value {
     let nodes = api.list("/nodes?deployment_id=app").await;
     let mut plugins = nodes[0]["plugins"].as_array().unwrap().iter();
     let plugin = plugins.find(|plugin| plugin["package_name"] == "conclave-test-plugin");
-    plugin.unwrap()["package_version"].clone()
+    let version = plugin.unwrap()["package_version"].clone();
+    let labels = api.get("/deployments/app").await["labels"].take();
+    let values = Vec::from_iter(
+        labels
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|label| label["value"].as_str().unwrap()),
+    );
+    assert_eq!(values, [format!("release-{}", version.as_str().unwrap())]);
+    version
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -23,6 +34,9 @@ async fn a_plugins_update_reaches_or_names_the_deployments_of_other_tenants() {
     let cfy = Cfy::admin(&test, "cfy", 1);
     let upload = |version: &str, visibility: &str| {
         let (wagon, yaml) = pack_plugin(&test.dir().join(version), version);
+        let declaration = std::fs::read_to_string(&yaml).unwrap();
+        let with_label = declaration.replace("[conclave-test-plugin]", &format!("[release-{version}]"));
+        std::fs::write(&yaml, with_label).unwrap();
         let [wagon, yaml] = [wagon, yaml].map(|path| path.display().to_string());
         cfy.assert_output(&["plugins", "upload", &wagon, "-y", &yaml, "-l", visibility], &[]);
     };

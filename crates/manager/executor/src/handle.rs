@@ -132,6 +132,15 @@ impl Executor {
         self.inner.plugins_update_wake.notify_one();
     }
 
+    /// Resolves after the next call of [`Self::wake_plugins_updates`].
+    pub async fn plugins_updates_woken(&self) {
+        self.inner.plugins_update_wake.notified().await;
+    }
+
+    pub fn manager_name(&self) -> &str {
+        &self.inner.options.manager_name
+    }
+
     pub(crate) fn store(&self) -> &Store {
         &self.inner.options.store
     }

@@ -133,7 +133,6 @@ impl Executor {
         let executor = Self { inner };
         inherited.into_iter().for_each(|task| executor.inherit(task));
         tasks.spawn_event_loop("execution announcements", executor.clone().listen(tasks.shutdown()));
-        executor.start_plugin_update_job(tasks);
         executor.start_hook_job(tasks);
         executor.start_offer_job(tasks);
         executor.start_schedule_job(tasks);

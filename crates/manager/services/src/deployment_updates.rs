@@ -202,7 +202,7 @@ impl Session {
     }
 
     /// Returns an update's changes to the name, labels and schedules that blueprints declare.
-    async fn side_effects(
+    pub(crate) async fn side_effects(
         &self,
         request: &UpdateDeploymentRequest,
         current: &Deployment,

@@ -52,6 +52,7 @@ mod plan_cache;
 mod plugin_catalog;
 mod plugin_upload;
 mod plugins;
+mod plugins_update_job;
 mod plugins_updates;
 mod policies;
 mod required_capabilities;

@@ -146,7 +146,7 @@ impl Session {
             Some(_) => "Starting 'update_plugin' workflow execution",
             None => "The requested plugins have no other versions: nothing to update",
         };
-        let event = |kind: &str, message: String| self.executor.plugins_event(new.execution, kind, message);
+        let event = |kind: &str, message: String| self.plugins_event(new.execution, kind, message);
         let mut events = vec![event("workflow_started", text.into())];
         events.extend(others.skipped.into_iter().map(|text| event("workflow_stage", text)));
         self.store.plugins_lock(&new.tenant, &plugins).await?;

@@ -289,6 +289,7 @@ pub(crate) fn start_api(
         shutdown: tasks.shutdown(),
     });
     state.services.start_cleanup(&state.tasks);
+    state.services.start_plugins_update_job(&state.tasks);
     state.audit.start(inputs.schema, tasks);
     let file_server = conclave_rest::audit_file_server(file_server, state.clone());
     let router = conclave_rest::router(state.clone()).merge(conclave_rest::traced(file_server));

@@ -6,7 +6,6 @@ mod components;
 mod given_inputs;
 mod outcome;
 mod plan;
-mod plugins;
 mod preview;
 
 use std::collections::HashSet;

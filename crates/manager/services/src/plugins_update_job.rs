@@ -4,22 +4,24 @@
 //! No manager owns a plugin update. Every manager polls for the next action. If two managers take the same action
 //! concurrently, the database accepts only one.
 
-use conclave_auth::Permission;
-use conclave_model::StartUpdate;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conclave_auth::{Permission, Principal};
+use conclave_executor::{StartError, UpdateDeploymentRequest, authorize_on_behalf};
+use conclave_model::{Deployment, List, StartUpdate};
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
-use conclave_store::{
-    ActivePluginsUpdate, DeploymentPluginsState, PluginsUpdateTarget, StoreError, TenantUser, Transient, WorkKind,
-};
+use conclave_store::{ActivePluginsUpdate, DeploymentPluginsState, PluginsUpdateTarget, TenantUser, WorkKind};
 use conclave_types::{EventKind, EventRecord, ExecutionId, ExecutionStatus};
 use uuid::Uuid;
 
-use super::{UpdateDeploymentRequest, UpdateError};
-use crate::authorize_on_behalf;
-use crate::error::StartError;
-use crate::handle::Executor;
-use crate::supervisor::{MAX_BATCH_AGE, POLL_INTERVAL};
+use crate::{Result, Services, Session};
 
+/// Interval for polling the database, because another manager may have run the last execution.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The limit for one round, which plans the updates of several deployments.
+const MAX_ROUND_AGE: Duration = Duration::from_secs(600);
 /// Maximum number of deployments that are updated concurrently.
 const CONCURRENCY: usize = 5;
 
@@ -74,7 +76,7 @@ fn next_action(update: &ActivePluginsUpdate) -> PluginsUpdateAction<'_> {
     PluginsUpdateAction::End(status, error)
 }
 
-struct PluginUpdates(Executor);
+struct PluginUpdates(Arc<Services>);
 
 impl Work for PluginUpdates {
     async fn round(&mut self) -> RoundResult {
@@ -83,25 +85,25 @@ impl Work for PluginUpdates {
     }
 
     async fn wake(&mut self) {
-        self.0.inner.plugins_update_wake.notified().await;
+        self.0.executor.plugins_updates_woken().await;
     }
 }
 
-impl Executor {
-    pub(crate) fn start_plugin_update_job(&self, tasks: &Tasks) {
+impl Services {
+    pub fn start_plugins_update_job(self: &Arc<Self>, tasks: &Tasks) {
         let job = Job::new("updates of plugins")
             .every(POLL_INTERVAL)
-            .max_age(MAX_BATCH_AGE)
+            .max_age(MAX_ROUND_AGE)
             .quiet();
         tasks.spawn_job(job, PluginUpdates(self.clone()));
     }
 
     /// Takes the next action for every open plugin update.
-    async fn plugins_updates_advance(&self) -> Result<(), StoreError> {
-        if !self.store().may_have_work(WorkKind::PluginUpdates).await {
+    async fn plugins_updates_advance(self: &Arc<Self>) -> Result<()> {
+        if !self.store.may_have_work(WorkKind::PluginUpdates).await {
             return Ok(());
         }
-        for update in self.store().plugins_updates_active().await? {
+        for update in self.store.plugins_updates_active().await? {
             match next_action(&update) {
                 PluginsUpdateAction::Begin(deployments) => {
                     for deployment in deployments {
@@ -111,8 +113,8 @@ impl Executor {
                 PluginsUpdateAction::Cancel(executions) => {
                     for (_, id) in executions {
                         // Any other error means that the execution is already ending or has ended.
-                        if let Err(StartError::Store(error)) = self.cancel(&update, id, "cancel").await {
-                            return Err(error);
+                        if let Err(StartError::Store(error)) = self.executor.cancel(&update, id, "cancel").await {
+                            return Err(error.into());
                         }
                     }
                 }
@@ -129,7 +131,7 @@ impl Executor {
                         .collect();
                     let end = format!("'update_plugin' workflow execution {}", summary.1);
                     events.push(self.plugins_event(update.execution, summary.0, end));
-                    self.store()
+                    self.store
                         .plugins_update_end(&update, status, error.as_deref(), &events)
                         .await?;
                 }
@@ -139,10 +141,10 @@ impl Executor {
     }
 
     async fn start_deployment_update(
-        &self,
+        self: &Arc<Self>,
         update: &ActivePluginsUpdate,
         deployment: &PluginsUpdateTarget,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let tenant = deployment.other_tenant.as_ref().unwrap_or(&update.reader.tenant);
         let request = UpdateDeploymentRequest {
             reader: TenantUser {
@@ -163,22 +165,46 @@ impl Executor {
             plugins_update: Some(update.id),
             group: None,
         };
-        let start = async {
-            let permission = Permission::PluginsUpdateCreate;
-            let target = authorize_on_behalf(self.store(), &request.reader, permission, &deployment.id).await?;
-            let plan = self.plan_update(&request).await?;
-            Ok(self.update_create(&target, &request, plan, Default::default()).await?)
-        };
-        match start.await {
-            Ok(_) => Ok(()),
-            Err(UpdateError::Store(error)) if error.is_transient() => Err(error),
+        match Box::pin(self.store_deployment_update(&request)).await {
+            Ok(()) => Ok(()),
+            Err(error) if error.is_transient() => Err(error),
             // The rejection has no effect if the reason is that another manager was faster.
             Err(error) => {
-                self.store()
-                    .plugins_update_reject(update, tenant, &deployment.id, &error.to_string())
-                    .await
+                if error.status >= 500 {
+                    tracing::error!(%deployment, error = error.log_message(), "failed to plan an update of plugins");
+                }
+                let rejected = self
+                    .store
+                    .plugins_update_reject(update, tenant, &deployment.id, &error.message);
+                Ok(rejected.await?)
             }
         }
+    }
+
+    /// Stores the update of one deployment with the present rights of the user who has requested the plugin update.
+    async fn store_deployment_update(self: &Arc<Self>, request: &UpdateDeploymentRequest) -> Result<()> {
+        let permission = Permission::PluginsUpdateCreate;
+        let target = authorize_on_behalf(&self.store, &request.reader, permission, &request.deployment).await?;
+        let session = Session {
+            services: Arc::clone(self),
+            principal: Principal::of_user(&self.store, &request.reader.user).await?,
+            tenant: Some(request.reader.tenant.clone()),
+            is_password_login: false,
+            all_tenants: false,
+            permission: Some(permission),
+            affected: Default::default(),
+            revealed: Default::default(),
+            revision: 0,
+            page_size: List::<()>::DEFAULT_SIZE,
+        };
+        let current: Deployment = session.read(&request.deployment).await?;
+        let plan = self.executor.plan_update(request).await?;
+        // A plugin's YAML file can declare labels, and the inputs from which a name or a schedule is derived.
+        let side_effects = session.side_effects(request, &current, &plan).await?;
+        self.executor
+            .update_create(&target, request, plan, side_effects)
+            .await?;
+        Ok(())
     }
 
     fn deployment_result_event(
@@ -195,13 +221,13 @@ impl Executor {
     }
 
     /// Builds an event for a plugin update's execution.
-    pub fn plugins_event(&self, execution: ExecutionId, event_type: &str, message: String) -> EventRecord {
+    pub(crate) fn plugins_event(&self, execution: ExecutionId, event_type: &str, message: String) -> EventRecord {
         let kind = EventKind::Event {
             event_type: event_type.into(),
         };
         EventRecord {
             message,
-            manager_name: Some(self.inner.options.manager_name.clone()),
+            manager_name: Some(self.executor.manager_name().to_owned()),
             ..EventRecord::new(Uuid::now_v7(), execution, kind, conclave_runtime::clock::now())
         }
     }
