@@ -47,6 +47,7 @@ mod previews;
 mod privilege_escalation;
 mod progress;
 mod property_context;
+mod recursive_uninstall;
 mod reference_races;
 mod references;
 mod reinstalls;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use conclave_auth::Principal;
-use conclave_model::ExecutionGroupId;
+use conclave_model::{DeploymentId, ExecutionGroupId};
 use conclave_store::{Resource, StoreError};
 use conclave_types::ExecutionStatus;
 use conclave_workflow::{GraphOutcome, Phase};
@@ -19,31 +19,32 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CONCURRENCY: i32 = 5;
 
 impl Run {
-    /// Uninstalls the child deployments with an execution group. The group has this execution's ID, so a manager that
-    /// takes over finds it. Each child uninstalls its own children in the same way.
+    /// Uninstalls the child deployments with an execution group, consumers before their providers. The group has this
+    /// execution's ID, so a manager that takes over finds it. Each child uninstalls its own children in the same way.
     pub(crate) async fn uninstall_children(&mut self) -> Result<Phase, StopReason> {
         let group = self.claim.id.0;
         let progress = self.retry(|| self.store().execution_group_progress(group)).await?;
-        match progress {
-            None => self.start_children().await?,
-            // Resuming this execution also resumes the failed child executions.
-            Some(progress) if progress.is_finished && self.claim.resume => {
-                self.retry(|| self.executor.group_resume(&self.claim, ExecutionGroupId(group), false))
-                    .await?;
-            }
-            Some(_) => {}
+        // Resuming this execution also resumes the failed child executions.
+        if progress.is_some_and(|progress| progress.is_finished) && self.claim.resume {
+            self.retry(|| self.executor.group_resume(&self.claim, ExecutionGroupId(group), false))
+                .await?;
         }
         let outcome = loop {
             let progress = self.retry(|| self.store().execution_group_progress(group)).await?;
             match progress {
-                Some(progress) if !progress.is_finished => {}
+                Some(progress) if !progress.is_finished => self.wait_for_next_poll().await?,
                 Some(progress) if !progress.failures.is_empty() => {
                     let reasons = progress.failures.join("; ");
                     break GraphOutcome::Failed(format!("failed to uninstall child deployments: {reasons}"));
                 }
-                _ => break GraphOutcome::Succeeded,
+                _ => {
+                    let next = self.retry(|| self.store().children_to_uninstall(&self.claim)).await?;
+                    if next.is_empty() {
+                        break GraphOutcome::Succeeded;
+                    }
+                    self.start_children(next).await?;
+                }
             }
-            self.wait_for_next_poll().await?;
         };
         Ok(Phase {
             outcome,
@@ -51,12 +52,8 @@ impl Run {
         })
     }
 
-    async fn start_children(&self) -> Result<(), StopReason> {
+    async fn start_children(&self, deployments: Vec<DeploymentId>) -> Result<(), StopReason> {
         let claim = &self.claim;
-        let deployments = self.retry(|| self.store().children_of(claim)).await?;
-        if deployments.is_empty() {
-            return Ok(());
-        }
         let descendants = self
             .retry(|| self.store().deployment_descendants(&claim.tenant, &claim.deployment))
             .await?;
@@ -91,8 +88,8 @@ impl Run {
             concurrency: CONCURRENCY,
         };
         let start = || async {
-            // An earlier attempt may have created the group although its response was lost.
-            if self.store().execution_group_progress(claim.id.0).await?.is_some() {
+            // An earlier attempt may have stored the executions although its response was lost.
+            if self.store().children_to_uninstall(claim).await? != request.deployments {
                 return Ok(());
             }
             let prepared = match self.executor.group_prepare(&request).await {
@@ -100,7 +97,10 @@ impl Run {
                 Err(StartError::Store(error)) => return Err(error),
                 Err(error) => return Err(StoreError::Conflict(error.to_string())),
             };
-            self.executor.group_create(claim.id.0, &request, prepared).await
+            match self.store().execution_group_progress(claim.id.0).await? {
+                None => self.executor.group_create(claim.id.0, &request, prepared).await,
+                Some(_) => self.executor.group_extend(claim.id.0, prepared).await,
+            }
         };
         self.retry(start).await
     }

@@ -79,6 +79,13 @@ fn group_member(group: Uuid, execution: NewExecution, rejection: Option<String>)
     GroupExecution { execution, rejection }
 }
 
+fn group_members(group: Uuid, prepared: Vec<Prepared>) -> Vec<GroupExecution> {
+    let member = |(execution, rejection): Prepared| {
+        group_member(group, execution, rejection.map(|rejection| rejection.to_string()))
+    };
+    prepared.into_iter().map(member).collect()
+}
+
 impl Executor {
     /// Creates an execution for each deployment. An execution that cannot run on its deployment is created as failed.
     ///
@@ -165,9 +172,6 @@ impl Executor {
         group_request: &ExecutionGroupRequest,
         prepared: Vec<Prepared>,
     ) -> Result<(), StoreError> {
-        let members = prepared.into_iter().map(|(execution, rejection)| {
-            group_member(id, execution, rejection.map(|rejection| rejection.to_string()))
-        });
         let principal = &group_request.principal;
         let new = NewExecutionGroup {
             id,
@@ -176,7 +180,13 @@ impl Executor {
             deployment_group: group_request.deployment_group.clone(),
             concurrency: group_request.concurrency,
         };
-        self.store().execution_group_create(&new, members.collect()).await
+        self.store()
+            .execution_group_create(&new, group_members(id, prepared))
+            .await
+    }
+
+    pub(crate) async fn group_extend(&self, id: Uuid, prepared: Vec<Prepared>) -> Result<(), StoreError> {
+        self.store().execution_group_extend(group_members(id, prepared)).await
     }
 
     /// Adds already failed executions to a group. `rejected` holds pairs of deployment ID and reason.
