@@ -70,6 +70,7 @@ mod tenant_lifecycle;
 mod tenant_visibility;
 mod tokens;
 mod tutorial;
+mod unfinished_components;
 mod unusual_input;
 mod update_consent;
 mod update_equivalence;

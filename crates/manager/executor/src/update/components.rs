@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use conclave_blueprint::plan::Node;
 use conclave_blueprint::{Plan, Value as PlanValue};
-use conclave_model::{AffectedInstances, InstanceAction};
+use conclave_model::{AffectedInstances, InstanceAction, NodeInstance};
 use conclave_operations::component::{ComponentRecord, ComponentSettings, is_renamed, parse_or_default};
 use conclave_store::DeploymentRows;
 use conclave_workflow::{ChildWorkflow, Composition, UpdateDiff};
 use serde_json::{Value, json};
 
-/// An instance of a component that exists after an update, and is or will be installed.
+/// An instance of a component that exists after an update, and has or will have a child.
 #[derive(Debug, Clone)]
 pub struct PlannedComponent {
     pub node_id: String,
@@ -52,7 +52,7 @@ fn settings(node: &Node, kind: Composition, runtime_properties: Option<&Value>) 
 /// operation finds the difference and fails.
 pub(super) fn replaced_instances(plan: &Plan, rows: &DeploymentRows, difference: &UpdateDiff) -> BTreeSet<String> {
     let nodes: HashMap<&str, &Node> = plan.nodes.iter().map(|node| (&*node.name, node)).collect();
-    let is_replaced = |instance: &conclave_model::NodeInstance| {
+    let is_replaced = |instance: &NodeInstance| {
         let node = nodes.get(&*instance.node_id)?;
         let declared = settings(node, composition(node)?, Some(&instance.runtime_properties)).deployment();
         let record: ComponentRecord = parse_or_default(&instance.runtime_properties);
@@ -66,6 +66,26 @@ pub(super) fn replaced_instances(plan: &Plan, rows: &DeploymentRows, difference:
     let changed = instances.filter(|instance| difference.changed.contains(&*instance.id));
     let replaced = changed.filter(|instance| is_replaced(instance) == Some(true));
     replaced.map(|instance| instance.id.to_string()).collect()
+}
+
+/// Returns the kept components that have a child, but are not started. The install that completes one would otherwise
+/// install its child with the earlier blueprint and inputs.
+pub(super) fn unfinished_components(plan: &Plan, rows: &DeploymentRows, difference: &UpdateDiff) -> BTreeSet<String> {
+    let is_component = |node: &&Node| composition(node) == Some(Composition::Component);
+    let components: HashSet<&str> = plan.nodes.iter().filter(is_component).map(|node| &*node.name).collect();
+    let mut unfinished = BTreeSet::new();
+    for instance in &rows.instances {
+        let is_kept = components.contains(&*instance.node_id) && !difference.removed.contains(&*instance.id);
+        if is_kept && instance.state != "started" && has_child(instance) {
+            unfinished.insert(instance.id.to_string());
+        }
+    }
+    unfinished
+}
+
+fn has_child(component: &NodeInstance) -> bool {
+    let record: ComponentRecord = parse_or_default(&component.runtime_properties);
+    record.child_id().is_some()
 }
 
 /// Returns the components of a plan. `affected` is the update's effect on the deployment's own instances, and `rows`
@@ -123,8 +143,9 @@ pub(super) fn planned_components(
             components.extend(group.instance_ids.iter().map(|id| component(id, None)));
         }
         let instances = rows.iter().flat_map(|rows| &rows.instances);
-        let started = instances.filter(|row| *row.node_id == *node.name && row.state == "started");
-        let kept = started.filter(|row| {
+        let own = instances.filter(|row| *row.node_id == *node.name);
+        let updated = own.filter(|row| row.state == "started" || has_child(row));
+        let kept = updated.filter(|row| {
             actions
                 .get(&*row.id)
                 .is_none_or(|action| *action == InstanceAction::Update)

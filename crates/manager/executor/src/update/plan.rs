@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::UpdateParameters;
 use super::changed_files::ChangedFiles;
 use super::changed_inputs::InputChange;
-use super::components::replaced_instances;
+use super::components::{replaced_instances, unfinished_components};
 use super::preview::{Preview, describe_pending, file_steps, pending_steps, preview_update};
 use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, internal_error};
@@ -136,6 +136,7 @@ pub(super) fn build_update_plan(
     };
     difference.with_changed_inputs = input_change.affected_instances(&declared, &plan, &instances, &difference);
     difference.replaced = replaced_instances(&plan, rows, &difference);
+    difference.unfinished_components = unfinished_components(&plan, rows, &difference);
     difference.changed_files = files.by_node(&plan);
     let new_groups = with_current_counts(&plan.scaling_groups, &scaling_groups);
     difference.kept_counts = kept_counts(&plan, &new_groups);

@@ -38,7 +38,8 @@ pub(super) const REINSTALL_UNINSTALL: &str = "reinstall-uninstall";
 pub(super) const REINSTALL_INSTALL: &str = "reinstall-install";
 pub(super) const INSTALL: &str = "install";
 pub(super) const ESTABLISH: &str = "establish-install";
-/// Updates the components and shared resources that depend on instances which the update installs.
+/// Updates the components and shared resources that depend on instances which the update installs, and the children of
+/// unfinished components.
 pub(super) const UPDATE_DEPENDENTS: &str = "update-components";
 
 pub(super) const ROLLBACK_UNLINK: &str = "rollback-unlink";
@@ -81,6 +82,9 @@ pub struct UpdateDiff {
     /// Kept components and shared resources that now name another deployment.
     #[serde(default)]
     pub replaced: BTreeSet<String>,
+    /// Kept components that have a child, although their install or uninstall has not finished.
+    #[serde(default)]
+    pub unfinished_components: BTreeSet<String>,
     /// The changed files and directories of the blueprint that each node names.
     #[serde(default)]
     pub changed_files: BTreeMap<String, BTreeSet<String>>,

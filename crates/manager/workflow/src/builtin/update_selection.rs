@@ -120,6 +120,7 @@ impl<'p> PhasePlanner<'p> {
                 let waiting = self.waiting_for_install(topology, reinstalled.clone());
                 let mut due = self.kept(topology);
                 due.retain(|id| waiting.contains(id) || !touched(UPDATE).contains(*id));
+                due.extend(matching(&|id| difference.unfinished_components.contains(id)));
                 due.retain(|id| topology.is_composition(id) && !reinstalled.contains(id));
                 due
             }
@@ -133,7 +134,8 @@ impl<'p> PhasePlanner<'p> {
             ROLLBACK_UPDATE => {
                 let waiting = dependent_compositions(topology, self.instances(ROLLBACK_INSTALL, topology));
                 let was_updated = |id: &str| touched(UPDATE).contains(id) || touched(UPDATE_DEPENDENTS).contains(id);
-                matching(&|id| was_updated(id) && is_started(id) && !waiting.contains(id))
+                let is_unfinished = |id: &str| difference.unfinished_components.contains(id);
+                matching(&|id| was_updated(id) && (is_unfinished(id) || is_started(id) && !waiting.contains(id)))
             }
             ROLLBACK_INSTALL => matching(&|id| difference.started.contains(id) && !is_started(id)),
             ROLLBACK_DEPENDENTS => {
@@ -202,7 +204,7 @@ impl<'p> PhasePlanner<'p> {
     }
 
     /// Returns the instances that a reinstall of these covers. It also repeats a `delete` that has failed, and replaces
-    /// a selected instance whose `create` has failed.
+    /// a selected instance whose `create` has failed, and an unfinished component that is selected or renamed.
     pub(super) fn with_contents<'t>(&self, topology: &'t Topology, roots: BTreeSet<&str>) -> BTreeSet<&'t str> {
         let kept = self.kept(topology);
         let roots: Vec<&str> = roots.into_iter().collect();
@@ -210,8 +212,10 @@ impl<'p> PhasePlanner<'p> {
         let selected = self.selected_for_reinstall();
         let has_failed = |id: &str| match topology.state_of(id) {
             _ if self.difference.added.contains(id) || self.difference.removed.contains(id) => false,
+            "deleting" => true,
             "creating" => selected.contains(id),
-            state => state == "deleting",
+            _ if self.is_unfinished_and_replaced(id) => true,
+            _ => selected.contains(id) && self.difference.unfinished_components.contains(id),
         };
         let replaced = Vec::from_iter(contained.filter(|id| kept.contains(id) || has_failed(id)));
         // A container must not be deleted under contents that are partly installed, or that this update has added.
@@ -231,6 +235,10 @@ impl<'p> PhasePlanner<'p> {
         let reinstalled = self.with_contents(topology, reasons.keys().copied().collect());
         let reason_of = |id| (id, reasons.get(id).copied().unwrap_or(CONTAINER_IS_REINSTALLED));
         reinstalled.into_iter().map(reason_of).collect()
+    }
+
+    fn is_unfinished_and_replaced(&self, id: &str) -> bool {
+        self.difference.unfinished_components.contains(id) && self.difference.replaced.contains(id)
     }
 
     pub(super) fn selected_for_reinstall(&self) -> BTreeSet<&'p str> {
@@ -300,6 +308,7 @@ impl<'p> PhasePlanner<'p> {
         let mut candidates = self.kept(topology);
         // A selected container need not be started for its contents to be reinstalled.
         candidates.extend(topology.instance_ids().filter(|id| selected.contains(id)));
+        candidates.extend(topology.instance_ids().filter(|id| self.is_unfinished_and_replaced(id)));
         candidates
             .into_iter()
             .filter_map(|id| Some((id, reason_of(id)?)))

@@ -20,7 +20,8 @@ const OPERATIONS: [&str; 6] = [
 pub(crate) fn update(steps: StepBuilder<'_>, has_changed: impl Fn(&str) -> bool) -> SubgraphPlan {
     let StepBuilder { topology, instance, .. } = steps;
     let mut stages = vec![vec![steps.event("Updating node instance")]];
-    if has_changed(instance) {
+    let is_unfinished_component = topology.is_composition(instance) && !steps.is(&["started"]);
+    if has_changed(instance) && !is_unfinished_component {
         let run = |name: &&str| steps.operation(LIFECYCLE, name, Vec::new(), Vec::new());
         stages.extend(OPERATIONS.iter().flat_map(run));
     } else {
@@ -44,8 +45,12 @@ pub(crate) fn update(steps: StepBuilder<'_>, has_changed: impl Fn(&str) -> bool)
         });
         stages.extend(drifted.map(|call| vec![task(call)]));
     }
-    // Earlier check results are now stale. Setting the state clears them.
-    stages.push(vec![steps.state("started"), steps.event("Node instance updated")]);
+    let mut last = vec![steps.event("Node instance updated")];
+    if !is_unfinished_component {
+        // Earlier check results are now stale. Setting the state clears them.
+        last.insert(0, steps.state("started"));
+    }
+    stages.push(last);
     SubgraphPlan {
         name: format!("update_{instance}"),
         lifecycle: None,

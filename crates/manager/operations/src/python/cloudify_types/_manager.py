@@ -44,6 +44,12 @@ def delete_unless_used(kind: str, delete: Callable[[str], object], name: str) ->
         ctx.logger.warning("Keeping %s %s: %s", kind, name, error)
 
 
+def instance_state() -> str:
+    # The operation has received the state with its instance, but the context has no property for it.
+    ctx.instance._get_node_instance_if_needed()
+    return str(ctx.instance._node_instance.state)
+
+
 def remember(name: str, value: Any) -> None:
     """Stores a runtime property at once, before the effect that it describes."""
     if ctx.instance.runtime_properties.get(name) != value:

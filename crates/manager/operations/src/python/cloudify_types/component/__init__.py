@@ -7,7 +7,7 @@ from cloudify.exceptions import NonRecoverableError
 
 from cloudify_types import _blueprints, _executions, _plugins, _secrets
 from cloudify_types._lifecycle import Goal
-from cloudify_types._manager import Json, composition_operation
+from cloudify_types._manager import Json, composition_operation, instance_state
 from cloudify_types.component._child import ADOPTED_BY, DECLARED, LAST_UPDATE, Component, lacks_labels
 
 GOALS = {"install": Goal.INSTALLED, "uninstall": Goal.UNINSTALLED}
@@ -69,17 +69,11 @@ def _without_lifecycle_change(workflow_id: str) -> str:
     if ctx.workflow_id == "execute_operation":
         return workflow_id
     operation = ctx.operation.name.rpartition(".")[2]
-    if (operation, workflow_id) == ("stop", "uninstall") and _instance_state() != "stopping":
+    if (operation, workflow_id) == ("stop", "uninstall") and instance_state() != "stopping":
         return "stop"
-    if (operation, workflow_id) == ("start", "install") and _instance_state() == "started":
+    if (operation, workflow_id) == ("start", "install") and instance_state() == "started":
         return "start"
     return workflow_id
-
-
-def _instance_state() -> str:
-    # The operation has received the state with its instance, but the context has no property for it.
-    ctx.instance._get_node_instance_if_needed()
-    return str(ctx.instance._node_instance.state)
 
 
 @composition_operation
@@ -179,6 +173,9 @@ def _update(component: Component) -> None:
     manager = component.manager
     if "plugins_update_id" in component.parent_parameters():
         return
+    is_started = instance_state() == "started"
+    if not is_started and not component.find():
+        return
     if component.has_other_id():
         raise NonRecoverableError(
             f"the child deployment {component.id} cannot be renamed to {component.base_id}: to replace it, repeat the "
@@ -190,7 +187,8 @@ def _update(component: Component) -> None:
         manager.client.deployments.update_labels(component.id, component.wanted_labels(child))
     component.record_declared({})
     _secrets.delete_undeclared(manager, component.secrets)
-    manager.copy_capabilities(component.id, ctx.instance)
+    if is_started:
+        manager.copy_capabilities(component.id, ctx.instance)
 
 
 def _require_child(component: Component) -> Json:

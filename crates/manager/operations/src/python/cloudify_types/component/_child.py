@@ -8,7 +8,7 @@ from cloudify_rest_client.exceptions import CloudifyClientError
 
 from cloudify_types import _blueprints, _executions, _plan, _plugins, _secrets
 from cloudify_types._lifecycle import Child, Goal, Outcome, Step, decide
-from cloudify_types._manager import Json, Manager, if_exists, labels_of, remember, setting
+from cloudify_types._manager import Json, Manager, if_exists, instance_state, labels_of, remember, setting
 from cloudify_types.component.polling import poll_with_timeout
 
 # This label tells a repeated operation that an existing deployment is its own child.
@@ -278,7 +278,10 @@ class Component:
             progress.start(self.workflow_request(step.value))
 
     def _skips_install(self, goal: Goal) -> bool:
-        return goal is Goal.UPDATED and bool(self.parent_parameters().get("skip_install"))
+        """An update leaves the child of a component that is not started to that component's own install."""
+        if goal is not Goal.UPDATED:
+            return False
+        return bool(self.parent_parameters().get("skip_install")) or instance_state() != "started"
 
     def _target_digest(self) -> str:
         target = [ctx.execution_id, ctx.blueprint.id, self.blueprint, self.child_inputs, self.secrets]
