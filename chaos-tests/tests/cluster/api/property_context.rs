@@ -63,3 +63,56 @@ async fn properties_resolve_scaled_instances_like_inputs() {
         assert_eq!(seen["linked"], host["target_id"]);
     }
 }
+
+/// Each node's `name` reads another of its own properties, and its `id` reads its own instance.
+const CHAINS: &str = r##"
+node_types:
+  Named:
+    derived_from: cloudify.nodes.Root
+    properties:
+      own: {}
+      name: {default: {get_property: [SELF, own]}}
+      id: {default: {get_attribute: [SELF, node_instance_id]}}
+node_templates:
+  db: {type: Named, properties: {own: first}}
+  app:
+    type: Named
+    properties: {own: second}
+    interfaces:
+      cloudify.interfaces.lifecycle:
+        create:
+          implementation: "#!/bin/sh\nctx instance runtime-properties created \"$seen\""
+          executor: central_deployment_agent
+          max_retries: 0
+          inputs: {seen: {concat: [{get_property: [SELF, name]}, ' ', {get_attribute: [db, name]}]}}
+    relationships:
+      - type: cloudify.relationships.connected_to
+        target: db
+        source_interfaces:
+          cloudify.interfaces.relationship_lifecycle:
+            establish:
+              implementation: "#!/bin/sh\nctx source instance runtime-properties linked \"$seen\""
+              executor: central_deployment_agent
+              max_retries: 0
+              inputs: {seen: {concat: [{get_property: [TARGET, name]}, ' ', {get_attribute: [TARGET, id]}]}}
+outputs:
+  seen: {value: [{get_property: [db, name]}, {get_attribute: [app, name]}, {get_attributes_list: [db, id]}]}
+"##;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn self_in_a_property_is_the_owner_of_that_property_for_every_reader() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    api.upload("chains", CHAINS, &[]).await;
+    for (id, runtime_only) in [("early", false), ("late", true)] {
+        let body = json!({"blueprint_id": "chains", "runtime_only_evaluation": runtime_only});
+        api.send(&format!("PUT /deployments/{id}"), body).await;
+        api.run(id, "install", json!({})).await;
+        let db = api.instances(id, "db").await.remove(0)["id"].take();
+        let seen = api.instances(id, "app").await.remove(0)["runtime_properties"].take();
+        assert_eq!(seen["created"], "second first", "{id}");
+        assert_eq!(seen["linked"], format!("first {}", db.as_str().unwrap()), "{id}");
+        let outputs = api.get(&format!("/deployments/{id}/outputs")).await;
+        assert_eq!(outputs["outputs"]["seen"], json!(["first", "second", [db]]), "{id}");
+    }
+}

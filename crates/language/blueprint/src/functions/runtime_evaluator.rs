@@ -64,6 +64,25 @@ pub(crate) enum RuntimeContext {
     },
 }
 
+impl RuntimeContext {
+    /// Returns the context for the values of an instance, in which `SELF` is that instance.
+    fn with_self(&self, instance: &str, node: &str) -> Self {
+        let (others, outputs) = match self {
+            Self::Request { keywords, outputs } => ((**keywords).clone(), *outputs),
+            Self::Entity { .. } => (EvaluationContext::default(), false),
+        };
+        let keywords = EvaluationContext {
+            self_id: Some(instance.to_owned()),
+            self_node: Some(node.to_owned()),
+            ..others
+        };
+        Self::Request {
+            keywords: Arc::new(keywords),
+            outputs,
+        }
+    }
+}
+
 /// Evaluates functions for a running deployment.
 pub(crate) struct RuntimeEvaluator<'s> {
     pub(super) storage: &'s dyn Storage,
@@ -118,16 +137,16 @@ impl<'s> RuntimeEvaluator<'s> {
         }
     }
 
-    /// Looks up a path in properties or attributes, and evaluates each value along the path.
+    /// Looks up a path in a node's properties or an instance's attributes, and evaluates each value along the path.
     fn lookup(
         &mut self,
         properties: &Map,
         path: &[Value],
-        context: &RuntimeContext,
+        (scope, context): (Scope, &RuntimeContext),
         site: &RuntimeSite<'_>,
     ) -> Result<Result<Value, (value_path::LookupError, Value)>, BlueprintError> {
         let inner = CallSite {
-            scope: Scope::Unscoped,
+            scope,
             context,
             depth: site.depth + 1,
             in_place: false,
@@ -177,13 +196,16 @@ impl<'s> RuntimeEvaluator<'s> {
                 let RuntimeContext::Request { keywords, .. } = site.context else {
                     return Err(unknown());
                 };
-                let end = if name == "SOURCE" {
-                    &keywords.source_node
+                let (instance, node) = if name == "SOURCE" {
+                    (&keywords.source_id, &keywords.source_node)
                 } else {
-                    &keywords.target_node
+                    (&keywords.target_id, &keywords.target_node)
                 };
-                let node = self.storage.node(end.as_deref().ok_or_else(unknown)?)?;
-                (node.id.clone(), node.properties.clone(), site.context.clone())
+                let node = self.storage.node(node.as_deref().ok_or_else(unknown)?)?;
+                let context = site
+                    .context
+                    .with_self(instance.as_deref().ok_or_else(unknown)?, &node.id);
+                (node.id.clone(), node.properties.clone(), context)
             }
             other => {
                 let node = self.storage.node(other)?;
@@ -197,7 +219,7 @@ impl<'s> RuntimeEvaluator<'s> {
             }
         };
         let value = self
-            .lookup(&properties, path, &context, site)?
+            .lookup(&properties, path, (Scope::Node, &context), site)?
             .map_err(|lookup_error| {
                 property::lookup_failure("get_property", &node, path, &lookup_error, site.location)
             })?;
@@ -221,25 +243,8 @@ impl<'s> RuntimeEvaluator<'s> {
                 return Err(error);
             }
         };
-        // The values of an instance are evaluated in the context of that instance.
-        let context = match site.context {
-            RuntimeContext::Request { keywords, outputs }
-                if keywords.self_id.as_deref().is_some_and(|id| *id != *instance.id) =>
-            {
-                let keywords = EvaluationContext {
-                    self_id: Some(instance.id.to_string()),
-                    self_node: keywords.self_node.as_ref().map(|_| instance.node_id.to_string()),
-                    ..(**keywords).clone()
-                };
-                RuntimeContext::Request {
-                    keywords: Arc::new(keywords),
-                    outputs: *outputs,
-                }
-            }
-            other => other.clone(),
-        };
-        let value = self.attribute_of(FunctionName::GetAttribute, &instance, path, &context, site)?;
-        Ok((value, context))
+        let value = self.attribute_of(FunctionName::GetAttribute, &instance, path, site)?;
+        Ok((value, site.context.with_self(&instance.id, &instance.node_id)))
     }
 
     /// Returns the first of these that is not null: a runtime property, the instance's ID or index, or a property of
@@ -249,12 +254,13 @@ impl<'s> RuntimeEvaluator<'s> {
         function: FunctionName,
         instance: &StoredInstance,
         path: &[Value],
-        context: &RuntimeContext,
         site: &RuntimeSite<'_>,
     ) -> Result<Value, BlueprintError> {
         let origin = (function, &*instance.node_id);
+        let context = &site.context.with_self(&instance.id, &instance.node_id);
         let attributes = self.storage.runtime_properties(instance, path)?;
-        let mut value = self.lookup_or_null(origin, &attributes, path, context, site)?;
+        // As in Cloudify, `get_property` has no `SELF` in an attribute.
+        let mut value = self.lookup_or_null(origin, &attributes, path, (Scope::Unscoped, context), site)?;
         if value.is_null() {
             value = match path {
                 [Value::String(only)] if &**only == "node_instance_id" => (&instance.id).into(),
@@ -264,7 +270,7 @@ impl<'s> RuntimeEvaluator<'s> {
         }
         if value.is_null() {
             let node = self.storage.node(&instance.node_id)?;
-            value = self.lookup_or_null(origin, &node.properties, path, context, site)?;
+            value = self.lookup_or_null(origin, &node.properties, path, (Scope::Node, context), site)?;
         }
         Ok(value)
     }
@@ -276,10 +282,10 @@ impl<'s> RuntimeEvaluator<'s> {
         (function, node): (FunctionName, &str),
         properties: &Map,
         path: &[Value],
-        context: &RuntimeContext,
+        owner: (Scope, &RuntimeContext),
         site: &RuntimeSite<'_>,
     ) -> Result<Value, BlueprintError> {
-        match self.lookup(properties, path, context, site)? {
+        match self.lookup(properties, path, owner, site)? {
             Ok(value) => Ok(value),
             Err(lookup_error @ (value_path::LookupError::NotAnIndex, _)) => Err(property::lookup_failure(
                 function.as_str(),
@@ -402,7 +408,7 @@ impl Engine for RuntimeEvaluator<'_> {
                 name => {
                     let mut values = Vec::new();
                     for instance in self.instances_for(node, name, site)? {
-                        values.push(self.attribute_of(name, &instance, path, site.context, site)?);
+                        values.push(self.attribute_of(name, &instance, path, site)?);
                     }
                     to_result(values.into())
                 }
@@ -413,7 +419,7 @@ impl Engine for RuntimeEvaluator<'_> {
                 for instance in self.instances_for(node, call.name, site)? {
                     let mut values = Map::with_capacity(paths.len());
                     for path in paths {
-                        let value = self.attribute_of(call.name, &instance, path, site.context, site)?;
+                        let value = self.attribute_of(call.name, &instance, path, site)?;
                         let name = attribute_name(path).unwrap_or_default();
                         bytes += ENTRY_BYTES + name.len();
                         self.budget.memory.check_room(bytes)?;
