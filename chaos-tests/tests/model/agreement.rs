@@ -1,7 +1,7 @@
 //! Compares what the manager reports about idle deployments with the ledger and with the users' requests.
 
-use crate::blueprint::{PropertyContext, expected_name, expected_url, expected_value};
-use crate::client::{Client, Health, Instance, StoredDeployment, Update};
+use crate::blueprint::{PropertyContext, expected_name, expected_schedule, expected_url, expected_value};
+use crate::client::{Client, Health, Instance, Schedule, StoredDeployment, Update};
 use crate::history::History;
 use crate::ledger::{Ledger, Resource};
 use crate::scenario::{Blueprint, Deployment, Feature, Region, Scenario, name_of};
@@ -16,6 +16,7 @@ pub struct Report {
     pub instances: Vec<Instance>,
     pub health: Vec<Health>,
     pub updates: Vec<Update>,
+    pub schedules: Vec<Schedule>,
 }
 
 impl Report {
@@ -25,6 +26,7 @@ impl Report {
             instances: client.list().await?,
             health: client.list().await?,
             updates: client.list().await?,
+            schedules: client.list().await?,
         })
     }
 
@@ -56,6 +58,7 @@ impl Agreement<'_> {
         self.check_health()?;
         if self.history.interrupted_updates().next().is_none() {
             self.check_settings()?;
+            self.check_children()?;
             self.check_values()?;
         }
         Ok(())
@@ -169,6 +172,11 @@ impl Agreement<'_> {
             if self.scenario.has(Feature::DerivedParent) && deployment.blueprint() == Blueprint::App {
                 comparisons.push(("parent", label("csys-obj-parent"), region.environment()));
             }
+            if self.scenario.has(Feature::DefaultSchedule) {
+                let is_own = |schedule: &&Schedule| schedule.deployment_id == stored.id && schedule.is_declared();
+                let ids = Vec::from_iter(self.report.schedules.iter().filter(is_own).map(|one| one.id.as_str()));
+                comparisons.push(("schedule", ids.join(", "), expected_schedule(version)));
+            }
             for key in self.history.labels.get(&deployment).into_iter().flatten() {
                 comparisons.push(("label of a user", label(key), "added".to_owned()));
             }
@@ -177,6 +185,24 @@ impl Agreement<'_> {
                     let detail = format!("the {setting} of {} is {actual:?} instead of {expected:?}", stored.id);
                     return Invariant::WrongSettings.violated(detail);
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// The child of a started component has its parent's version and region, unless the component says otherwise.
+    fn check_children(&self) -> Checked {
+        for component in &self.report.instances {
+            let Some(child) = self.report.deployment(&component.id) else {
+                continue;
+            };
+            if component.state != "started" || component.has_pending_changes() {
+                continue;
+            }
+            let parent = self.report.deployment(&component.deployment_id).unwrap();
+            let settings = |of: &StoredDeployment| (Blueprint::version_of(&of.blueprint_id), of.inputs.region);
+            if settings(child) != settings(parent) {
+                return Invariant::WrongSettings.violated(format!("the child {child:?} differs from {parent:?}"));
             }
         }
         Ok(())
@@ -194,6 +220,7 @@ impl Agreement<'_> {
             let context = PropertyContext {
                 version: Blueprint::version_of(&deployment.blueprint_id),
                 region: deployment.inputs.region.unwrap(),
+                deployment: &deployment.id,
                 instance: &instance.id,
                 container: resource.container.as_deref(),
             };

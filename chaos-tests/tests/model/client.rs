@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
+use crate::blueprint::DEFAULT_SCHEDULE_PREFIX;
 use crate::scenario::Region;
 use crate::violation::{Checked, Invariant};
 
@@ -195,11 +196,19 @@ impl Listed for Modification {
 
 #[derive(Debug, Deserialize)]
 pub struct Schedule {
+    pub id: String,
+    pub deployment_id: String,
     pub next_occurrence: Option<Value>,
 }
 
 impl Listed for Schedule {
-    const PATH: &str = "/execution-schedules?_include=next_occurrence";
+    const PATH: &str = "/execution-schedules?_include=id,deployment_id,next_occurrence";
+}
+
+impl Schedule {
+    pub fn is_declared(&self) -> bool {
+        self.id.starts_with(DEFAULT_SCHEDULE_PREFIX)
+    }
 }
 
 #[derive(Debug, Deserialize)]

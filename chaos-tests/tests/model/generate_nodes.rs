@@ -13,6 +13,13 @@ const FEATURES: [(Feature, f64); 5] = [
     (Feature::RuntimeOnlyEvaluation, 0.15),
     (Feature::Disposable, 0.1),
 ];
+/// The features that change how a blueprint is written, but not which operations its workflows run.
+const NOTATIONS: [Feature; 4] = [
+    Feature::ImportedTypes,
+    Feature::TargetOperations,
+    Feature::ExplicitPlugin,
+    Feature::DefaultSchedule,
+];
 const OPTIONAL_OPERATIONS: [(Operation, f64); 6] = [
     (Operation::Configure, 0.25),
     (Operation::Postconfigure, 0.25),
@@ -54,6 +61,32 @@ pub fn generate(random: &mut StdRng) -> Scenario {
         }
     }
     Scenario { lines }
+}
+
+/// Writes the same blueprints with other parts of the language. A property still changes with the same updates.
+pub fn vary_notation(random: &mut StdRng, scenario: &mut Scenario) {
+    for line in &mut scenario.lines {
+        if let Line::Node(node) = line {
+            node.property = *alternatives(node.property).choose(random).unwrap();
+        }
+    }
+    for feature in NOTATIONS {
+        if random.random_bool(0.25) {
+            scenario.lines.insert(0, Line::Feature(feature));
+        }
+    }
+}
+
+fn alternatives(property: Property) -> Vec<Property> {
+    let others = match property {
+        Property::Constant => vec![Property::EnvironmentCapability, Property::SystemValue],
+        Property::Version => vec![Property::DataTypeDefault],
+        Property::Input => vec![Property::Secret, Property::DataTypeField],
+        Property::DerivedInput => vec![Property::InputEntry],
+        Property::StringFunction => vec![Property::MergedEntry, Property::NestedStringFunctions],
+        _ => Vec::new(),
+    };
+    [vec![property], others].concat()
 }
 
 fn add_services(random: &mut StdRng, nodes: &mut Vec<Node>, blueprint: Blueprint, at_most: u8) {

@@ -31,6 +31,7 @@ pub fn scenario(seed: u64) -> Scenario {
         generator.episode();
     }
     generator.neglected_failure();
+    generate_nodes::vary_notation(&mut generator.random, &mut generator.scenario);
     generator.scenario
 }
 

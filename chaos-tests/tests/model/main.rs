@@ -14,6 +14,7 @@ mod ledger;
 mod manager;
 mod operability;
 mod options;
+mod outputs;
 mod requests;
 mod run;
 mod scenario;

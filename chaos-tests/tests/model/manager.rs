@@ -7,7 +7,7 @@ use conclave_chaos_tests::{Api, TestCluster, database_only};
 use serde_json::{Map, Value, json};
 
 use crate::client::Client;
-use crate::scenario::USERS;
+use crate::scenario::{Region, USERS, name_of};
 use crate::stand_in::Server;
 
 const PASSWORD: &str = "a long enough password";
@@ -69,6 +69,11 @@ impl Manager {
         for user in 0..USERS {
             let membership = json!({"username": user_name(user), "tenant_name": tenant, "role": "manager"});
             admin.send("PUT /tenants/users", membership).await;
+        }
+        let member = Api(self.users(&tenant).remove(0).0);
+        for region in Region::ALL {
+            let request = format!("PUT /secrets/{}", name_of(region));
+            member.send(&request, json!({"value": region.secret()})).await;
         }
         tenant
     }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use crate::agreement::Report;
 use crate::client::{Answer, Instance, Modification, StoredBlueprint};
 use crate::consent::Consent;
+use crate::outputs;
 use crate::requests::{User, execution_id};
 use crate::run::Run;
 use crate::scenario::{Blueprint, Change, Deployment, GROUP, NodeKind, Region, Reinstall, Start, Workflow};
@@ -26,6 +27,7 @@ pub async fn check(run: &Run<'_>) -> Checked {
             user.repair().await?;
             user.check_updates().await?;
             user.check_scaling().await?;
+            outputs::check(run, deployment).await?;
         } else {
             user.finish_interrupted_changes(false).await?;
         }

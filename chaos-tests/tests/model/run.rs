@@ -129,18 +129,15 @@ impl Run<'_> {
                 Blueprint::Shared => self.scenario.begins_with(Deployment::Shared),
             };
             for version in (0..VERSIONS).filter(|version| is_used && self.scenario.uses_version(*version)) {
-                let main_file = blueprint::render(self.scenario, blueprint, version);
-                self.upload(&blueprint.id(version), main_file, script).await?;
+                let mut files = blueprint::render(self.scenario, blueprint, version);
+                files.insert(blueprint::SCRIPT_NAME, script.to_owned());
+                self.upload(&blueprint.id(version), files).await?;
             }
         }
         Ok(())
     }
 
-    async fn upload(&self, id: &str, main_file: String, script: &str) -> Checked {
-        let files = BTreeMap::from([
-            ("blueprint.yaml", main_file),
-            (blueprint::SCRIPT_NAME, script.to_owned()),
-        ]);
+    async fn upload(&self, id: &str, files: BTreeMap<&str, String>) -> Checked {
         match conclave_chaos_tests::upload(&self.observer().0, &format!("{id}?_include=id"), &files).await {
             Ok(_) => Ok(()),
             Err(refusal) => Invariant::NotAccepted.violated(refusal),
@@ -149,13 +146,22 @@ impl Run<'_> {
 
     async fn create_deployments(&self) -> Checked {
         if self.scenario.has(Feature::DerivedParent) {
-            let empty = conclave_chaos_tests::blueprint("node_templates: {}");
-            self.upload("environment", empty, "").await?;
+            let body = format!(
+                "node_templates: {{}}\ncapabilities: {{address: {{value: {}}}}}",
+                blueprint::CONSTANT
+            );
+            let files = BTreeMap::from([("blueprint.yaml", conclave_chaos_tests::blueprint(&body))]);
+            self.upload("environment", files).await?;
             for region in Region::ALL {
                 let request = format!("PUT /deployments/{}", region.environment());
                 let body = json!({"blueprint_id": "environment"});
                 self.observer().require(Invariant::NotAccepted, &request, body).await?;
             }
+            let request = format!("PUT /deployment-groups/{}", blueprint::ENVIRONMENTS);
+            let members = json!({"deployment_ids": Region::ALL.map(Region::environment)});
+            self.observer()
+                .require(Invariant::NotAccepted, &request, members)
+                .await?;
         }
         for deployment in Deployment::ALL.into_iter().rev() {
             if self.scenario.begins_with(deployment)

@@ -95,6 +95,11 @@ impl Region {
     pub fn environment(self) -> String {
         format!("environment-{}", name_of(self))
     }
+
+    /// Returns the value of the secret that has this region's name.
+    pub fn secret(self) -> String {
+        format!("password-of-{}", name_of(self))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +116,14 @@ pub enum Feature {
     OnDemand,
     /// The applications have the label `csys-allow-reinstall: all`.
     Disposable,
+    /// The types are in another file, which is imported with a namespace.
+    ImportedTypes,
+    /// Connections have a derived relationship type, and their operations run on the target.
+    TargetOperations,
+    /// Operations name the script plugin, and pass their script as an input.
+    ExplicitPlugin,
+    /// Each version declares its own schedule for a workflow of its own. The schedule is never due.
+    DefaultSchedule,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,6 +158,19 @@ pub enum Property {
     OwnAttribute,
     ContainerAttribute,
     SharedCapability,
+    EnvironmentCapability,
+    SystemValue,
+    /// The secret that the region names.
+    Secret,
+    /// An entry of a mapping that is the default of an input.
+    InputEntry,
+    /// A field of a property with a data type, which the template sets from the region.
+    DataTypeField,
+    /// A field that keeps its data type's default, which differs in each version.
+    DataTypeDefault,
+    MergedEntry,
+    /// The region, after it has passed through all other string functions.
+    NestedStringFunctions,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

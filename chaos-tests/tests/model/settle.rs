@@ -72,7 +72,8 @@ impl Run<'_> {
             return Ok(false);
         }
         let schedules = self.observer().list::<Schedule>().await?;
-        Ok(schedules.iter().any(|schedule| schedule.next_occurrence.is_some()))
+        let mut requested = schedules.iter().filter(|schedule| !schedule.is_declared());
+        Ok(requested.any(|schedule| schedule.next_occurrence.is_some()))
     }
 
     /// Lists and records the executions. Fails if they or the operations so far have violated an invariant.
