@@ -14,6 +14,7 @@ mod archive;
 mod archive_slot;
 mod archived_database;
 mod claim;
+mod claim_check;
 mod create;
 mod divergence;
 mod encryption;
@@ -50,6 +51,7 @@ mod wal_archiver;
 
 pub use archive::{Archive, ArchiveOptions, OwnerNameFn};
 pub use archived_database::ArchivedDatabase;
+pub use claim_check::start_claim_check;
 pub use create::{CreateOptions, create};
 pub use error::BackupError;
 pub use file_backup::FileBackup;

@@ -319,10 +319,18 @@ fn ownership_commands(state: &ClusterState, claim: &Claim, owner: &str) -> Resul
                 .setting(&FORMER_INCARNATIONS)?
                 .map(|_| FORMER_INCARNATIONS.clear()),
         );
-    } else if cluster_id(&claim.owner) == cluster_id(owner) && claim.owner != unfinished_owner(owner) {
-        // Version 0.5 marked a copy only with its hold. One that it has released may be serving users.
-        let is_superseded = claim.is_explicit || state.is_held();
-        commands.extend((is_superseded && !state.is_copy()).then(|| UNCLAIMED.put(&Unclaimed::Superseded)));
+    } else if supersedes(claim, state, owner) {
+        commands.push(UNCLAIMED.put(&Unclaimed::Superseded));
     }
     Ok(commands)
+}
+
+/// Returns whether `claim` shows that a copy has taken the place of this cluster, whose name is `owner`.
+pub(crate) fn supersedes(claim: &Claim, state: &ClusterState, owner: &str) -> bool {
+    let is_own = claim.owner == owner || claim.owner == unfinished_owner(owner);
+    let is_inherited = inherit(state, claim, owner).is_some();
+    let is_from_copy = cluster_id(&claim.owner) == cluster_id(owner) && !is_own && !is_inherited;
+    // Version 0.5 marked a copy only with its hold. One that it has released may be serving users.
+    let is_decisive = claim.is_explicit || state.is_held();
+    is_from_copy && is_decisive && !state.is_copy()
 }

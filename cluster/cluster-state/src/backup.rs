@@ -5,9 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ClusterState;
 use crate::database::Lsn;
-use crate::settings::{
-    BACKUP_PROGRESS, BACKUP_TARGET, BACKUP_VERIFICATION, RESTORE_HOLD, STATE_BACKUP_KEYS, UNCLAIMED, secrets_key,
-};
+use crate::settings::{BACKUP_PROGRESS, BACKUP_TARGET, BACKUP_VERIFICATION, STATE_BACKUP_KEYS, secrets_key};
 
 /// The cluster's backup target. A node writes only to a target that matches this.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,22 +145,6 @@ impl ClusterState {
 
     fn is_backup_target(&self, id: &str) -> bool {
         matches!(self.setting(&BACKUP_TARGET), Ok(Some(target)) if target.id == id)
-    }
-
-    /// Returns whether the cluster is held after a restore. A hold that cannot be decoded counts.
-    pub fn is_held(&self) -> bool {
-        self.setting(&RESTORE_HOLD) != Ok(None)
-    }
-
-    /// Returns whether another cluster with the same identity may be the production one. A value that cannot be decoded
-    /// counts.
-    pub fn is_copy(&self) -> bool {
-        self.setting(&UNCLAIMED) != Ok(None)
-    }
-
-    /// Returns whether this cluster may present itself to users as the production one.
-    pub fn acts_as_production(&self) -> bool {
-        !self.is_copy() && !self.is_held()
     }
 
     /// Returns the names of the settings that hold the encryption keys of secrets.

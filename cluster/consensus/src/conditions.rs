@@ -10,7 +10,7 @@ impl Consensus {
         Condition::watch(self.leadership(), |leadership| leadership.is_leader)
     }
 
-    /// Returns a condition that holds unless the cluster is held after a restore. It reads this node's applied state,
+    /// Returns a condition that holds unless the cluster is held. It reads this node's applied state,
     /// which can be outdated while the node starts.
     pub fn released_condition(&self) -> Condition {
         Condition::watch(self.state(), |state| !state.is_held())

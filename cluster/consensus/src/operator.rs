@@ -79,6 +79,9 @@ pub struct Inspection {
     /// Whether the cluster is a copy that no operator has claimed.
     #[serde(default)]
     pub is_copy: bool,
+    /// Whether another cluster has taken this one's claim.
+    #[serde(default)]
+    pub is_superseded: bool,
 }
 
 fn next_authority(state: &ClusterState) -> Option<String> {
@@ -124,6 +127,7 @@ impl Inspection {
             backup_cleanup: state.setting(&BACKUP_CLEANUP).ok().flatten(),
             restore_origin: state.setting(&RESTORE_ORIGIN).ok().flatten(),
             is_copy: state.is_copy(),
+            is_superseded: state.is_superseded(),
             restore_hold: state.setting(&RESTORE_HOLD).ok().flatten(),
             conditions: state
                 .nodes()

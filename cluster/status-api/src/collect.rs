@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use conclave_cluster_state::database::ChangeKind;
-use conclave_cluster_state::{ClusterState, NodeRecord};
+use conclave_cluster_state::{ClusterState, Hold, NodeRecord};
 use conclave_consensus::{Consensus, is_failover_paused};
 use conclave_runtime::{FailureTimeout, Tasks, clock};
 use conclave_status::clock_skew::skews;
@@ -135,9 +135,11 @@ impl StatusCollector {
         status.redacted()
     }
 
-    /// Returns whether this node can serve clients. That depends on no peer's report.
+    /// Returns whether clients should be sent to this node. That depends on no peer's report.
     pub(crate) fn is_ready(&self, status: &ClusterStatus) -> bool {
-        self.has_recent_leader() && status.own_report().is_some_and(|report| report.ready)
+        let can_serve = self.has_recent_leader() && status.own_report().is_some_and(|report| report.ready);
+        let hold = self.consensus.state().borrow().hold();
+        can_serve && !hold.is_some_and(Hold::is_claimed_elsewhere)
     }
 
     /// Returns whether this node has a leader, or has lost it so recently that requests still wait for the next one.
@@ -202,6 +204,7 @@ impl StatusCollector {
             // A switchover may have begun or ended while the reports were being collected.
             is_switching_over: is_switching_over(state) || is_switching_over(&self.consensus.state().borrow()),
             reachability: Reachability::read(state),
+            hold: state.hold(),
         };
         if status.nodes.len() < state.nodes().len() {
             assessment.apply_to_partial(status);

@@ -68,12 +68,25 @@ impl StatusApi {
         history::start_recorder(&self.consensus, self.collector.clone(), tasks);
     }
 
-    /// Starts the tasks that send the history to the webhooks while this node is the leader.
-    pub fn start_webhooks(&self, webhooks: Vec<Webhook>, tasks: &Tasks) -> WebhookStatus {
+    /// Starts the tasks that send the history to the webhooks while this node is the leader. They wait until
+    /// `is_claim_checked` is set.
+    pub fn start_webhooks(
+        &self,
+        webhooks: Vec<Webhook>,
+        is_claim_checked: &tokio::sync::watch::Receiver<bool>,
+        tasks: &Tasks,
+    ) -> WebhookStatus {
         let status = WebhookStatus::default();
         for (index, webhook) in webhooks.into_iter().enumerate() {
             let delivery = webhook.deliver_while_leader(index, self.consensus.clone(), status.clone());
-            tasks.spawn_event_loop("webhook", tasks.until_shutdown(delivery));
+            let mut is_claim_checked = is_claim_checked.clone();
+            let delivery_after_check = async move {
+                let is_checked = is_claim_checked.wait_for(|is_checked| *is_checked).await.is_ok();
+                if is_checked {
+                    delivery.await;
+                }
+            };
+            tasks.spawn_event_loop("webhook", tasks.until_shutdown(delivery_after_check));
         }
         status
     }

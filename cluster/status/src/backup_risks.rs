@@ -1,5 +1,7 @@
 //! The problems of the cluster's backups. They concern no single node.
 
+use conclave_cluster_state::Hold;
+
 use crate::details::ArchiveDetails;
 use crate::{Cause, CauseCode, ClusterStatus, NodeReport};
 
@@ -15,17 +17,11 @@ const CHECKS: [(CauseCode, Check); 7] = [
     (CauseCode::VerificationFailed, failed_verification),
 ];
 
-pub(crate) fn backup_problems(status: &ClusterStatus) -> Vec<Cause> {
-    let mut problems = Vec::new();
-    if status.held {
-        let why = "this cluster is held after a restore: it resumes no executions, and runs no schedules, policies, \
-            hooks, webhooks or drills";
-        problems.push(Cause::new(CauseCode::RestoreHeld, "cluster/restore", why, None));
-    }
-    if status.unclaimed {
-        let why = "this cluster is a restored copy, or a copy has claimed its backups: it leaves the backup target, \
-            the virtual IP, the agents and the cluster's webhooks to the other cluster";
-        problems.push(Cause::new(CauseCode::ClusterUnclaimed, "cluster/restore", why, None));
+pub(crate) fn backup_problems(status: &ClusterStatus, hold: Option<Hold>) -> Vec<Cause> {
+    let mut problems = Vec::from_iter(hold_problem(hold, status.unclaimed));
+    if hold.is_some_and(Hold::is_claimed_elsewhere) {
+        // The backups are the responsibility of the cluster that has the claim.
+        return problems;
     }
     for (code, check) in CHECKS {
         // A node that is cut off from the others has outdated facts.
@@ -41,6 +37,38 @@ pub(crate) fn backup_problems(status: &ClusterStatus) -> Vec<Cause> {
         problems.push(Cause::new(CauseCode::KeyWithoutBackup, "cluster/backup", why, None));
     }
     problems
+}
+
+/// Returns the one cause of a cluster that is not the production one. Its code selects the remedy.
+fn hold_problem(hold: Option<Hold>, is_copy: bool) -> Option<Cause> {
+    let (code, why) = match hold {
+        Some(Hold::Restored) => (
+            CauseCode::RestoreHeld,
+            "this cluster is held after a restore: it resumes no executions, and runs no schedules, policies, hooks, \
+             webhooks or drills",
+        ),
+        Some(Hold::RestoredCopy) => (
+            CauseCode::RestoreHeld,
+            "this cluster is a restored copy, and is held: it starts no work automatically, and leaves the users, the \
+             backup target, the virtual IP and the agents to its original",
+        ),
+        Some(Hold::ForeignSnapshot) => (
+            CauseCode::RestoreHeld,
+            "this cluster is held, because it has restored another cluster's snapshot: it starts no work automatically",
+        ),
+        Some(Hold::Superseded) => (
+            CauseCode::ClusterUnclaimed,
+            "another cluster has claimed this one's backups, so this cluster is held: it runs no work, and leaves the \
+             users, the virtual IP and the agents to the other cluster",
+        ),
+        None if is_copy => (
+            CauseCode::ClusterUnclaimed,
+            "this cluster is a restored copy: it leaves the backup target, the virtual IP, the agents and the \
+             cluster's webhooks to its original",
+        ),
+        None => return None,
+    };
+    Some(Cause::new(code, "cluster/restore", why, None))
 }
 
 fn no_base_backup(archive: &ArchiveDetails) -> Option<String> {

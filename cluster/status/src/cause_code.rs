@@ -100,7 +100,7 @@ cause_codes! {
         "A node responds, but the leader gets no Raft responses from it.",
         "Check TCP port 8300 from the leader to the node.";
     NodeStarting = "node_starting", Error,
-        "A node is waiting for the database schema.",
+        "A node is waiting for the database schema, or for the claim in the backup target.",
         "Wait. If this persists, look for a failed migration in the manager's log.";
     NodeWithoutQuorum = "node_without_quorum", Error,
         "Another node cannot reach a majority.",
@@ -301,13 +301,14 @@ cause_codes! {
         "Check the directory, the search base and the search account's rights. If the users that the manager's log \
          names have really left, run `cfy users deactivate` for them.";
     RestoreHeld = "restore_held", Warning,
-        "The cluster was restored from a backup, or its database went back in time. It starts nothing automatically.",
+        "A backup or a foreign snapshot was restored, or the database went back in time. Nothing starts automatically.",
         "Review the work in `conclave backup hold list`. Then run `conclave backup hold release --all`, or \
          `conclave backup claim` if the backups' owner is permanently gone. For a database that went back, run \
          `conclave database accept`.";
     ClusterUnclaimed = "cluster_unclaimed", Warning,
         "Another cluster may be the production one, so this one serves no virtual IP, agents or webhooks.",
-        "Do nothing in a rehearsal. If the other cluster is permanently gone, run `conclave backup claim`.";
+        "Do nothing in a rehearsal, and stop a cluster that was replaced. If the other cluster is permanently gone, \
+         run `conclave backup claim`.";
     FrequentElections = "frequent_elections", Warning,
         "Running leaders were replaced at least five times in five minutes.",
         "Check `conclave_threads_starved_total` and the round-trip time. Add CPU cores, or raise `timeout_scale`.";

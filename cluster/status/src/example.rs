@@ -129,6 +129,7 @@ pub fn assessed(size: u64, change: impl FnOnce(&mut ClusterStatus, &mut Assessme
         voters: Some(voters),
         is_switching_over: false,
         reachability: crate::Reachability::default(),
+        hold: None,
     };
     change(&mut status, &mut assessment);
     assessment.apply_to(&mut status);

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use conclave_cluster_state::Hold;
+
 use crate::backup_risks::backup_problems;
 use crate::details::StoreDetails;
 use crate::links::flapping;
@@ -12,8 +14,8 @@ const FREQUENT_ELECTIONS: usize = 5;
 /// The share of the database's connections, in percent, from which they count as exhausted.
 const EXHAUSTED_PERCENT: u32 = 90;
 
-pub(crate) fn cluster_problems(status: &ClusterStatus) -> Vec<Cause> {
-    let mut problems = backup_problems(status);
+pub(crate) fn cluster_problems(status: &ClusterStatus, hold: Option<Hold>) -> Vec<Cause> {
+    let mut problems = backup_problems(status, hold);
     let rafts = status.reports().filter_map(NodeReport::raft);
     let losses: usize = rafts.map(|raft| raft.recent_leadership_losses).sum();
     if losses >= FREQUENT_ELECTIONS {

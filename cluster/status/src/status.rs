@@ -123,7 +123,7 @@ pub struct ClusterStatus {
     /// Whether an operator has paused automatic failover.
     #[serde(default)]
     pub failover_paused: bool,
-    /// Whether the cluster was restored from another cluster's backups, and starts nothing automatically.
+    /// Whether the cluster was restored or has lost its claim, and starts nothing automatically.
     #[serde(default)]
     pub held: bool,
     /// Whether the cluster leaves the backups, the virtual IP, the agents and the webhooks to another one.

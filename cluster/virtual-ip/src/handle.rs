@@ -39,6 +39,7 @@ pub struct VirtualIp {
     /// It is set when the jobs start.
     targets: Arc<OnceLock<Arc<ProbeTargets>>>,
     is_ready: Arc<dyn Fn() -> bool + Send + Sync>,
+    pub(crate) is_claim_checked: watch::Receiver<bool>,
 }
 
 /// The result of the holder job's last round.
@@ -52,8 +53,13 @@ pub(crate) struct LocalStatus {
 }
 
 impl VirtualIp {
-    /// Creates the handle. `is_ready` returns whether this node can serve requests, and must not block.
-    pub fn new(consensus: Consensus, is_ready: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+    /// Creates the handle. `is_ready` returns whether this node can serve requests, and must not block. The node
+    /// ignores the address until `is_claim_checked` is set.
+    pub fn new(
+        consensus: Consensus,
+        is_claim_checked: watch::Receiver<bool>,
+        is_ready: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Self {
         Self {
             consensus,
             local: watch::Sender::default(),
@@ -61,6 +67,7 @@ impl VirtualIp {
             user_connections: UserConnections::default(),
             targets: Arc::default(),
             is_ready: Arc::new(is_ready),
+            is_claim_checked,
         }
     }
 

@@ -77,6 +77,10 @@ impl Work for HolderJob {
 
 impl HolderJob {
     pub(crate) fn start(handle: VirtualIp, options: VirtualIpOptions, tasks: &Tasks) {
+        let job = Job::new(TASK)
+            .every(IDLE_INTERVAL)
+            .needs(&handle.is_claim_checked)
+            .handles_shutdown();
         let work = Self {
             is_stopping: handle.is_stopping.subscribe(),
             holder: Holder::new(handle.consensus.me()),
@@ -91,7 +95,7 @@ impl HolderJob {
             failure: None,
             unconfirmed_since: None,
         };
-        tasks.spawn_job(Job::new(TASK).every(IDLE_INTERVAL).handles_shutdown(), work);
+        tasks.spawn_job(job, work);
     }
 
     fn status(&self) -> LocalStatus {

@@ -6,7 +6,7 @@ use conclave_telemetry::metrics::Samples;
 use super::status::unix_time;
 
 pub(super) fn sample_backups(samples: &mut Samples, status: &ClusterStatus, report: &NodeReport) {
-    let help = "1 while the cluster is held after a restore.";
+    let help = "1 while the cluster is held, because it was restored or has lost its claim.";
     samples.flag("conclave_cluster_held", help, &[], status.held);
     let help = "1 if the cluster or this node has a backup target.";
     samples.flag("conclave_backup_enabled", help, &[], report.archive().is_some());

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use conclave_cluster_state::database::ReplicationConfig;
-use conclave_cluster_state::{DataNodes, NodeId, Quorum};
+use conclave_cluster_state::{DataNodes, Hold, NodeId, Quorum};
 
 use crate::details::{ManagedPostgres, PostgresDetails, Role};
 use crate::drills::explain_drill;
@@ -20,6 +20,7 @@ pub struct Assessment {
     /// Whether a switchover is in progress. Writes then wait briefly, but do not fail.
     pub is_switching_over: bool,
     pub reachability: Reachability,
+    pub hold: Option<Hold>,
 }
 
 impl Assessment {
@@ -60,7 +61,7 @@ impl Assessment {
     /// Adds the causes that depend on no particular node's report, and sets the overall health.
     fn set_causes(&self, status: &mut ClusterStatus, mut causes: Vec<Cause>) {
         causes.extend(self.reachability.causes(status));
-        causes.extend(cluster_problems(status));
+        causes.extend(cluster_problems(status, self.hold));
         status.status = match causes.iter().map(|cause| cause.severity).max() {
             None => Health::Healthy,
             Some(Severity::Warning | Severity::Error) => Health::Degraded,

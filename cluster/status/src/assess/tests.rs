@@ -401,3 +401,22 @@ fn a_node_without_a_majority_does_not_advise_replacing_the_others() {
     }
     assert!(remedy(2).contains("conclave cluster recover"));
 }
+
+#[test]
+fn a_cluster_that_is_not_production_has_one_cause() {
+    let codes = |hold, is_copy| {
+        let status = assessed(3, |status, assessment| {
+            assessment.hold = hold;
+            status.unclaimed = is_copy;
+            let mut archive = crate::details::ArchiveDetails::default();
+            archive.backup.count = Some(0);
+            set_details(status, 1, "archive", json!(archive));
+        });
+        summary(&status).2
+    };
+    assert_eq!(codes(Some(Hold::RestoredCopy), true), ["restore_held"]);
+    assert_eq!(codes(Some(Hold::Superseded), true), ["cluster_unclaimed"]);
+    // These clusters have to make their own backups.
+    assert_eq!(codes(Some(Hold::Restored), false), ["restore_held", "no_base_backup"]);
+    assert_eq!(codes(None, true), ["cluster_unclaimed", "no_base_backup"]);
+}

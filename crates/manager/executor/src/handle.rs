@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use conclave_events::EventSink;
 use conclave_runtime::Live;
+use conclave_runtime::job::Condition;
 use conclave_secrets::Secrets;
 use conclave_status::details::ExecutorDetails;
 use conclave_store::Store;
@@ -48,6 +49,8 @@ pub struct ExecutorOptions {
     pub live: watch::Receiver<Vec<String>>,
     /// The names of the managers that must not get new work.
     pub drained: watch::Receiver<Vec<String>>,
+    /// This flag is unset while another cluster has taken this one's place, or may have.
+    pub may_run_work: watch::Receiver<bool>,
 }
 
 /// Runs executions. Cheap to clone.
@@ -113,6 +116,19 @@ impl Executor {
             .is_err()
         {
             std::future::pending::<()>().await;
+        }
+    }
+
+    /// Returns the condition of every job that starts an execution, an operation or a hook.
+    pub(crate) fn work_condition(&self) -> Condition {
+        Condition::watch(self.inner.options.may_run_work.clone(), |may_run_work| *may_run_work)
+    }
+
+    /// Resolves when this manager must stop its work.
+    pub(crate) async fn work_forbidden(&self) {
+        let mut may_run_work = self.inner.options.may_run_work.clone();
+        while *may_run_work.borrow_and_update() {
+            conclave_runtime::job::changed(&mut may_run_work).await;
         }
     }
 

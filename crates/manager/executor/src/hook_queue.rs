@@ -153,6 +153,7 @@ impl Executor {
         let job = Job::new("hook queue")
             .every(POLL_INTERVAL)
             .backoff(Duration::from_millis(100), POLL_INTERVAL)
+            .only_while(self.work_condition())
             .quiet();
         tasks.spawn_job(job, queue);
     }
@@ -162,6 +163,7 @@ impl Executor {
         let result = tokio::select! {
             result = shutdown.run_until(self.run_hook(hook, event)) => result,
             () = self.renew_hook_lease(event) => return Ok(()),
+            () = self.work_forbidden() => None,
         };
         let delay = match result {
             Some(Ok(())) => return self.store().hook_event_finish(event).await,
@@ -169,7 +171,7 @@ impl Executor {
                 tracing::warn!(execution = %event.execution_id, %error, "failed to run a hook to its end; retrying");
                 Duration::from_secs(2_u64.saturating_pow(event.attempt.unsigned_abs())).min(MAX_RETRY_DELAY)
             }
-            // This manager is stopping, so another one continues at once.
+            // This manager is stopping or held, so the next one that may run hooks continues at once.
             None => Duration::ZERO,
         };
         self.store().hook_event_postpone(event, delay).await.map(drop)

@@ -65,6 +65,7 @@ impl Executor {
         let job = Job::new("schedules")
             .every(POLL_INTERVAL)
             .max_age(MAX_BATCH_AGE)
+            .only_while(self.work_condition())
             .quiet();
         let starter = OccurrenceStarter {
             executor: self.clone(),

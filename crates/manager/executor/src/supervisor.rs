@@ -198,10 +198,11 @@ impl Executor {
             claims: TenantTasks::new("execution claims", tasks),
             is_woken: true,
         };
-        tasks.spawn_job(
-            Job::new("execution supervisor").every(POLL_INTERVAL).quiet(),
-            supervisor,
-        );
+        let job = Job::new("execution supervisor")
+            .every(POLL_INTERVAL)
+            .only_while(self.work_condition())
+            .quiet();
+        tasks.spawn_job(job, supervisor);
     }
 
     /// Claims executions of one tenant, which were assigned among the `available` managers.

@@ -8,6 +8,7 @@ use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock, progress};
 use conclave_types::{CronSchedule, CronSeconds};
 use jiff::{SignedDuration, Timestamp};
+use tokio::sync::watch;
 
 use crate::Runner;
 
@@ -41,9 +42,10 @@ impl DrillSchedule {
 
     /// Runs a drill at each scheduled time at which this node is the leader. A missed time is skipped, because a drill
     /// at an unexpected time would surprise the operators.
-    pub fn start(self, runner: Runner, consensus: &Consensus, tasks: &Tasks) {
+    pub fn start(self, runner: Runner, consensus: &Consensus, is_claim_checked: &watch::Receiver<bool>, tasks: &Tasks) {
         let job = Job::new("drill schedule")
             .long_rounds(progress::LONG_ROUND)
+            .needs(is_claim_checked)
             .only_while(consensus.leader_condition())
             .only_while(consensus.released_condition());
         let drills = ScheduledDrills {

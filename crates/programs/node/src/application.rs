@@ -9,7 +9,7 @@ use conclave_agent_manager::{AgentManager, AgentManagerOptions, AgentNetworks};
 use conclave_audit::AuditLog;
 use conclave_auth::{Authenticator, Ldap, Oidc};
 use conclave_config::{NodeConfig, StatusContract};
-use conclave_consensus::{IrreversibleStep, StateLog, StepKind};
+use conclave_consensus::{IrreversibleStep, SharedStateLog, StepKind};
 use conclave_executor::{Executor, ExecutorOptions};
 use conclave_fileserver::FileServer;
 use conclave_filesync::FileSync;
@@ -53,12 +53,13 @@ pub(crate) struct ApplicationInputs<'a> {
 
 /// The parts of the cluster's state that the application follows.
 pub(crate) struct ClusterInputs<'a> {
-    pub(crate) state_log: &'a dyn StateLog,
+    pub(crate) state_log: SharedStateLog,
     pub(crate) live_managers: watch::Receiver<Vec<String>>,
     pub(crate) drained_managers: watch::Receiver<Vec<String>>,
     pub(crate) brokers: watch::Receiver<Vec<BrokerAddress>>,
     pub(crate) networks: watch::Receiver<AgentNetworks>,
     pub(crate) is_copy: watch::Receiver<bool>,
+    pub(crate) may_run_work: watch::Receiver<bool>,
     /// Lists the directories that keep committed Raft entries which the cluster has lost.
     pub(crate) lost_entry_dirs: &'a (dyn Fn() -> Vec<String> + Sync),
 }
@@ -105,7 +106,7 @@ impl Application {
             config,
             inputs.identity,
             inputs.program,
-            cluster.state_log,
+            cluster.state_log.as_ref(),
             environments.clone(),
         )?;
         let (worker, inherited) = match worker_start {
@@ -146,6 +147,7 @@ impl Application {
             hooks_file: inputs.settings.live(|config| config.workflows.hooks_file.clone()),
             live: cluster.live_managers.clone(),
             drained: cluster.drained_managers.clone(),
+            may_run_work: cluster.may_run_work.clone(),
         };
         let executor = Executor::start(executor_options, inherited, tasks);
         let metrics = start_metrics(inputs, &cluster, &executor, &workdirs);

@@ -15,6 +15,7 @@ pub(crate) struct Monitors {
     pub(crate) disk: DiskProbe,
     pub(crate) is_file_port_blocked: watch::Receiver<bool>,
     pub(crate) schema: watch::Receiver<bool>,
+    pub(crate) is_claim_checked: watch::Receiver<bool>,
     pub(crate) consensus: Consensus,
 }
 

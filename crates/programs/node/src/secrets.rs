@@ -10,6 +10,7 @@ use conclave_runtime::{Tasks, progress};
 use conclave_secrets::{RenewalSchedule, SecretError, Secrets, SettingsStore};
 use imbl::OrdMap;
 use serde_json::Value;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The name of the periodic task that rotates keys.
@@ -53,7 +54,12 @@ impl SettingsStore for RaftSettings {
 }
 
 /// Starts the jobs that rotate keys, renew the tokens of Vault providers, and probe providers.
-pub(crate) fn start_jobs(secrets: &Secrets, consensus: &Consensus, tasks: &Tasks) {
+pub(crate) fn start_jobs(
+    secrets: &Secrets,
+    consensus: &Consensus,
+    is_claim_checked: &watch::Receiver<bool>,
+    tasks: &Tasks,
+) {
     let rotation_job = Job::new(ROTATION_TASK)
         .every(RECHECK_INTERVAL)
         .backoff(Duration::from_millis(100), Duration::from_secs(5))
@@ -72,6 +78,7 @@ pub(crate) fn start_jobs(secrets: &Secrets, consensus: &Consensus, tasks: &Tasks
     let renewal_job = Job::new("vault tokens")
         .first_delay(RENEWAL_INTERVAL)
         .every(RENEWAL_INTERVAL)
+        .needs(is_claim_checked)
         .max_age(MAX_AGE)
         .only_while(consensus.leader_condition())
         .only_while(consensus.released_condition())

@@ -11,7 +11,7 @@ use conclave_messaging::BrokerAddress;
 use conclave_model::{Backup, ClusterLogLine, NodeChecks, RestartStatus, RollingRestart};
 use conclave_net::CaBundle;
 use conclave_postgres::PrimaryCheck;
-use conclave_runtime::{Live, Tasks};
+use conclave_runtime::{Live, Tasks, job};
 use conclave_services::{BrokerView, ClusterError, ClusterView, Invitation, NodeView};
 use conclave_status::rolling_restart::{self, RestartOptions};
 use conclave_status::{ClusterStatus, Health, NodeStatus, Service};
@@ -180,7 +180,9 @@ impl ClusterView for RaftView {
     }
 
     async fn is_ready(&self) -> bool {
-        self.status.has_recent_leader() && self.monitors.is_ready()
+        // Unlike `/health/ready`, this accepts a restored copy, because `cfy` refuses to connect otherwise.
+        let is_superseded = self.consensus.state().borrow().is_superseded();
+        self.status.has_recent_leader() && self.monitors.is_ready() && !is_superseded
     }
 
     fn brokers(&self) -> Vec<BrokerView> {
@@ -360,6 +362,31 @@ pub(crate) fn agent_networks(consensus: &Consensus, tasks: &Tasks) -> watch::Rec
 /// Returns whether the cluster is a copy that no operator has claimed.
 pub(crate) fn is_copy(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<bool> {
     derive("ownership of the cluster", consensus, tasks, ClusterState::is_copy)
+}
+
+/// Returns whether this node knows that no other cluster has taken this one's place.
+pub(crate) fn may_run_work(
+    consensus: &Consensus,
+    mut is_claim_checked: watch::Receiver<bool>,
+    tasks: &Tasks,
+) -> watch::Receiver<bool> {
+    let mut state = consensus.state();
+    let (publish, may_run_work) = watch::channel(false);
+    let following = async move {
+        loop {
+            // The flag comes first, because the state shows the result only once the flag is set.
+            let is_checked = *is_claim_checked.borrow_and_update();
+            let is_superseded = state.borrow_and_update().is_superseded();
+            let is_allowed = is_checked && !is_superseded;
+            publish.send_if_modified(|old| std::mem::replace(old, is_allowed) != is_allowed);
+            tokio::select! {
+                () = job::changed(&mut is_claim_checked) => {}
+                () = job::changed(&mut state) => {}
+            }
+        }
+    };
+    tasks.spawn_event_loop("permission to run work", tasks.until_shutdown(following));
+    may_run_work
 }
 
 /// Returns a value that follows the cluster state, and wakes its receivers only when it changes.

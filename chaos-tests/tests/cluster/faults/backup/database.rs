@@ -164,7 +164,7 @@ async fn database_is_restored_to_a_point_between_two_writes() {
     assert!(rejected.contains("conclave backup claim"), "{rejected}");
     let reports_cause = || async {
         let status = drill(&["cluster", "status"]).ok()?;
-        status["causes"].to_string().contains("can only read it").then_some(())
+        status["causes"].to_string().contains("is a restored copy").then_some(())
     };
     wait_for("the reason why nothing is archived", TIMEOUT, reports_cause).await;
     assert_eq!(

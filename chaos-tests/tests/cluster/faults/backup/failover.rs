@@ -1,11 +1,11 @@
 //! A new primary continues an archive that had fallen behind.
 
-use conclave_chaos_tests::TestCluster;
 use conclave_chaos_tests::ledger::DatabaseAccess;
+use conclave_chaos_tests::{Scripted, TestCluster};
 use serde_json::json;
 use tokio_postgres::Client;
 
-use super::{BackupDir, run, wait_for_recovery_point, wait_for_sql};
+use super::{BackupDir, CLAIM_TIMEOUT_MESSAGE, run, start, wait_for_recovery_point, wait_for_sql};
 
 /// Starts a new segment, and makes all servers remove the segments that they no longer retain. Returns its position.
 async fn recycle_wal(primary: &Client, standbys: &[Client]) -> String {
@@ -49,6 +49,16 @@ async fn standbys_retain_wal_until_it_is_archived() {
         recycle_wal(&primary, &standbys).await;
     }
     test.cluster.kill(1);
+    // Neither the failover nor the return of one node waits for the target.
+    test.assert_status_matches_loss_of(1).await;
+    Scripted::create(&test.client(2), "app")
+        .await
+        .run(&test.client(2), "true")
+        .await;
+    start(&test, 1).await;
+    for node in 1..=3 {
+        assert!(!test.log(node).contains(CLAIM_TIMEOUT_MESSAGE));
+    }
     std::fs::rename(&unmounted, backups.target()).unwrap();
     wait_for_recovery_point(&test, 2).await;
     run(&test, 2, &["backup", "verify"]);

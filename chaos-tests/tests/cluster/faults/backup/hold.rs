@@ -1,16 +1,23 @@
-//! A cluster that was restored from another cluster's backups starts nothing automatically.
+//! A cluster that was restored from another cluster's backups, or that has lost its claim, starts nothing.
 
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use conclave_chaos_tests::{Scripted, TestCluster, wait_for};
+use conclave_chaos_tests::{Quiet, Scripted, TestCluster, wait_for};
 use conclave_runtime::Tasks;
 use serde_json::{Value, json};
 
 use super::{
-    BackupDir, TIMEOUT, assert_fails, files_below, run, start, wait_for_condition, wait_for_recovery_point, wipe,
+    BackupDir, TIMEOUT, assert_fails, files_below, run, start, wait_for_causes, wait_for_condition,
+    wait_for_recovery_point, wipe,
 };
 use crate::faults::health::jobs::has_no_failing_job;
+
+/// The name under which the lost machine's disk is kept.
+const ORIGINAL_DATA_DIR: &str = "original";
+const SUPERSEDED: [&str; 1] = ["cluster_unclaimed cluster/restore"];
 
 /// Starts a webhook receiver. Returns its URL and the number of its requests.
 async fn start_receiver() -> (String, Arc<AtomicUsize>) {
@@ -63,7 +70,8 @@ impl Production {
         api.send("PUT /execution-schedules/tick?deployment_id=scheduled", schedule)
             .await;
         wait_for_recovery_point(&test, 1).await;
-        wipe(&test).await;
+        test.cluster.down(false, &Quiet).await.unwrap();
+        std::fs::rename(test.cluster.node(1).data_dir, test.dir().join(ORIGINAL_DATA_DIR)).unwrap();
 
         // The log shows each attempt to run these.
         std::fs::write(
@@ -86,13 +94,24 @@ impl Production {
         std::fs::read(self.test.dir().join(deployment)).unwrap().len()
     }
 
+    /// Returns the object in the target that names its owner.
+    fn claim_file(&self) -> PathBuf {
+        let mut objects = files_below(&self.backups.target()).into_iter();
+        objects.find(|path| path.ends_with("owner.json")).unwrap()
+    }
+
     /// Returns a counter for each kind of automatic work.
     async fn activity(&self) -> [(&'static str, usize); 5] {
-        let log = self.test.log(1);
         let scheduled = self.test.api(1).list("/executions?deployment_id=scheduled").await;
+        let [operation, hook, drill, webhook] = self.external_activity();
+        [operation, ("schedule", scheduled.len()), hook, drill, webhook]
+    }
+
+    /// Returns the counters that can be read while the node is stopped.
+    fn external_activity(&self) -> [(&'static str, usize); 4] {
+        let log = self.test.log(1);
         [
             ("resumed operation", self.runs_of("claimed")),
-            ("schedule", scheduled.len()),
             ("hook", log.matches("a hook failed").count()),
             ("drill", log.matches("scheduled drill").count()),
             ("webhook", self.webhook_requests.load(Ordering::Relaxed)),
@@ -101,8 +120,16 @@ impl Production {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_copy_starts_nothing_until_it_is_claimed() {
+async fn only_the_cluster_with_the_claim_runs_work() {
     let production = Production::start().await;
+    check_restored_copy(&production).await;
+    let claim_of_copy = std::fs::read(production.claim_file()).unwrap();
+    check_returning_original(&production).await;
+    check_claim_lost_while_running(&production, &claim_of_copy).await;
+}
+
+/// The copy starts nothing until it is claimed.
+async fn check_restored_copy(production: &Production) {
     let test = &production.test;
     let [claimed, released, cancelled] = &production.running;
     let objects = files_below(&production.backups.target());
@@ -111,7 +138,8 @@ async fn a_restored_copy_starts_nothing_until_it_is_claimed() {
     start(test, 1).await;
     let before = production.activity().await;
     assert_eq!(before.map(|(_, count)| count), [1, before[1].1, 0, 0, webhooks_before]);
-    test.wait_for_cause(1, "restore_held").await;
+    wait_for_causes(test, 1, &["restore_held cluster/restore"]).await;
+    assert!(!test.is_ready(1).await);
     let work = run(test, 1, &["backup", "hold", "list"]);
     let is_listed = |id: &str| work["executions"].to_string().contains(id);
     assert!(production.running.iter().all(|id| is_listed(id)), "{work}");
@@ -135,6 +163,7 @@ async fn a_restored_copy_starts_nothing_until_it_is_claimed() {
     // The queued execution could start now, and the schedule has been due several times when this script ends.
     explicit.run(&api.0, "sleep 5").await;
     test.wait_for_status(1, "no failing job", has_no_failing_job).await;
+    wait_for_causes(test, 1, &["restore_held cluster/restore"]).await;
     let queued = format!("/executions/{}", production.queued.as_str().unwrap());
     assert_eq!(api.get(&queued).await["status"], "queued");
     api.send(&format!("POST {queued}"), json!({"action": "cancel"})).await;
@@ -164,6 +193,98 @@ async fn a_restored_copy_starts_nothing_until_it_is_claimed() {
     }
     assert_eq!(test.status(1).await.unwrap()["held"], false);
     assert_eq!(production.runs_of("cancelled"), 1);
+    assert!(test.is_ready(1).await);
+}
+
+/// The original boots after the claim, and its backup target comes up later than its database.
+async fn check_returning_original(production: &Production) {
+    let test = &production.test;
+    let api = test.api(1);
+    wipe(test).await;
+    std::fs::rename(test.dir().join(ORIGINAL_DATA_DIR), test.cluster.node(1).data_dir).unwrap();
+    let unmounted = production.backups.0.path().join("unmounted");
+    std::fs::rename(production.backups.target(), &unmounted).unwrap();
+    // The wait for the target must outlast the start of PostgreSQL on a slow machine.
+    test.configure(1, "timeout_scale: 10\n");
+    let before = production.external_activity();
+    let booted_at = conclave_runtime::clock::now();
+    test.cluster.start(1).await.unwrap();
+    test.wait_for_cause(1, "archive_failing").await;
+    test.wait_for_cause(1, "node_starting").await;
+    assert!(!test.is_ready(1).await);
+    std::fs::rename(&unmounted, production.backups.target()).unwrap();
+
+    assert_eq!(wait_for_causes(test, 1, &SUPERSEDED).await["held"], true);
+    assert!(!test.is_ready(1).await);
+    api.assert_rejected("GET /ok", Value::Null, &["500"]).await;
+    let requested = Scripted::create(&api.0, "requested").await.start(&api.0, "true").await;
+    let is_listed = |id: &str| {
+        run(test, 1, &["backup", "hold", "list"])["executions"]
+            .to_string()
+            .contains(id)
+    };
+    wait_for_condition("the hold of a user's execution", || is_listed(&requested)).await;
+    assert!(production.running.iter().all(|id| is_listed(id)));
+    assert_fails(
+        test,
+        1,
+        &["backup", "hold", "release", "--all"],
+        "conclave backup claim",
+    );
+    assert_eq!(api.get(&format!("/executions/{requested}")).await["status"], "pending");
+    assert_eq!(production.external_activity(), before);
+    for created_at in api.column("/executions?deployment_id=scheduled", "created_at").await {
+        assert!(created_at.parse::<jiff::Timestamp>().unwrap() < booted_at);
+    }
+
+    // A claim that was a mistake is undone, and the work continues.
+    assert_eq!(run(test, 1, &["backup", "claim"])["released_hold"], true);
+    for execution in [&requested, &production.running[0]] {
+        assert!(Scripted::finish(&api.0, execution).await.succeeded);
+    }
+    assert!(test.is_ready(1).await);
+}
+
+/// The running operation and hook are stopped, and the operation is repeated when the claim is back.
+async fn check_claim_lost_while_running(production: &Production, foreign_claim: &[u8]) {
+    let test = &production.test;
+    let api = test.api(1);
+    let dir = test.dir().display();
+    let script = |name: &str| format!("echo $$ >> {dir}/{name}; until [ -e {dir}/finish ]; do sleep 0.2; done");
+    let program = test.dir().join("hook.sh");
+    std::fs::write(&program, format!("#!/bin/sh\n{}", script("hook"))).unwrap();
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let inputs = json!({"executable": program});
+    let hook = json!({"event_type": "workflow_started", "implementation": "subprocess.call", "inputs": inputs});
+    let hooks_file = production.backups.0.path().join("hooks.conf");
+    std::fs::write(hooks_file, json!({"hooks": [hook]}).to_string()).unwrap();
+    let execution = Scripted::create(&api.0, "long")
+        .await
+        .start(&api.0, &script("operation"))
+        .await;
+    let pids = |name: &str| {
+        let text = std::fs::read_to_string(test.dir().join(name)).unwrap_or_default();
+        Vec::from_iter(text.lines().map(str::to_owned))
+    };
+    let is_running = |name: &str| pids(name).iter().any(|pid| PathBuf::from("/proc").join(pid).exists());
+    wait_for_condition("the operation and a hook", || {
+        is_running("operation") && is_running("hook")
+    })
+    .await;
+
+    let replacement = production.backups.0.path().join("claim");
+    std::fs::write(&replacement, foreign_claim).unwrap();
+    std::fs::rename(replacement, production.claim_file()).unwrap();
+    wait_for_condition("the end of the operation", || !is_running("operation")).await;
+    wait_for_condition("the end of the hooks", || !is_running("hook")).await;
+    wait_for_causes(test, 1, &SUPERSEDED).await;
+    assert!(!test.is_ready(1).await);
+    assert_eq!(pids("operation").len(), 1);
+
+    std::fs::write(test.dir().join("finish"), "").unwrap();
+    run(test, 1, &["backup", "claim"]);
+    assert!(Scripted::finish(&api.0, &execution).await.succeeded);
+    assert_eq!(pids("operation").len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -183,7 +304,7 @@ async fn a_copy_with_its_own_target_stays_held_until_it_is_released() {
     let cancelled = run(test, 1, &["backup", "hold", "cancel", "--all"]);
     assert_eq!(cancelled["disabled_schedules"][0]["id"], "tick");
     run(test, 1, &["backup", "hold", "release", "--all"]);
-    super::wait_for_causes(test, 1, &["cluster_unclaimed cluster/restore"]).await;
+    wait_for_causes(test, 1, &["cluster_unclaimed cluster/restore"]).await;
     let unfinished = "/executions?status=started&status=pending&status=queued";
     assert!(test.api(1).list(unfinished).await.is_empty());
     assert_eq!(production.runs_of("claimed"), 1);

@@ -28,6 +28,8 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// The log message of a node that has waited for the backup target until its timeout.
+const CLAIM_TIMEOUT_MESSAGE: &str = "timed out reading the claim";
 const PASSPHRASE: &str = "correct horse battery";
 
 /// A directory for a target and its passphrase file.

@@ -160,12 +160,14 @@ async fn everything_reaches_a_share_that_is_mounted_late() {
     let unmounted = backups.0.path().join("unmounted");
     std::fs::rename(backups.target(), &unmounted).unwrap();
     std::fs::create_dir(backups.target()).unwrap();
-    Scripted::create(&test.client(1), "meanwhile")
-        .await
-        .run(&test.client(1), "echo kept > state")
-        .await;
+    let deployment = Scripted::create(&test.client(1), "meanwhile").await;
+    deployment.run(&test.client(1), "echo kept > state").await;
     restart_with(&test, 1, &backups.section(json!({}))).await;
     test.wait_for_cause(1, "archive_failing").await;
+    // The cluster is production although it could not read its claim.
+    assert_eq!(test.log(1).matches(super::CLAIM_TIMEOUT_MESSAGE).count(), 1);
+    assert!(test.is_ready(1).await);
+    deployment.run(&test.client(1), "grep kept state").await;
     // This fails unless the directory is still empty.
     std::fs::rename(&unmounted, backups.target()).unwrap();
     wait_for_recovery_point(&test, 1).await;
@@ -218,6 +220,7 @@ async fn a_hung_target_is_reported_and_blocks_nothing_else() {
     test.api(1).assert_rejected("GET /backups", Value::Null, &["503"]).await;
     test.stop(1).await;
     start(&test, 1).await;
+    assert!(test.log(1).contains(super::CLAIM_TIMEOUT_MESSAGE));
     Scripted::create(&test.client(1), "meanwhile")
         .await
         .run(&test.client(1), "echo kept > state")

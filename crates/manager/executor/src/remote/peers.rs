@@ -52,6 +52,12 @@ impl Work for OfferPoller {
     fn next_delay(&self) -> Option<Duration> {
         self.is_idle.then_some(CLEANUP_INTERVAL)
     }
+
+    fn suspend(&mut self) {
+        for (_, cancel) in self.running.drain() {
+            cancel.fire();
+        }
+    }
 }
 
 impl Executor {
@@ -59,6 +65,7 @@ impl Executor {
         let job = Job::new("operations of other managers")
             .every(POLL_INTERVAL)
             .max_age(MAX_BATCH_AGE)
+            .only_while(self.work_condition())
             .quiet();
         let poller = OfferPoller {
             executor: self.clone(),

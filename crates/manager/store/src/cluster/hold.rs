@@ -1,4 +1,4 @@
-//! The hold of a restored cluster: the work that it must not start or resume until an operator decides.
+//! The hold of a restored or superseded cluster: the work that it must not start or resume until an operator decides.
 
 use conclave_model::TenantName;
 use conclave_types::ExecutionId;
@@ -8,6 +8,7 @@ use uuid::Uuid;
 use crate::executions::EXECUTIONS_CHANNEL;
 use crate::executions::execution_states::ENDED;
 use crate::schema::identity::NOT_OUTDATED;
+use crate::schema::recovered::HOLD_EXECUTIONS_SQL;
 use crate::users::authority::Bookkeeping;
 use crate::{Authority, ObjectAuthority, Store, StoreError, WritableCluster};
 
@@ -70,6 +71,30 @@ impl Store {
     pub async fn hold_exists(&self) -> Result<bool, StoreError> {
         let sql = "SELECT EXISTS (SELECT FROM recovery.hold)";
         Ok(self.client().await?.read_one(sql, &[]).await?.get(0))
+    }
+
+    /// Holds a running cluster and the executions that have not ended. Their owners are fenced, and the management
+    /// workers stop their operations, which run again after a release. A repeated call holds the newer executions too.
+    pub async fn hold_begin(&self) -> Result<(), StoreError> {
+        let mut client = self.writer(&Bookkeeping).await?;
+        let transaction = client.transaction().await?;
+        let hold = "INSERT INTO recovery.hold DEFAULT VALUES ON CONFLICT DO NOTHING";
+        transaction.write(hold, &[]).await?;
+        transaction.write(HOLD_EXECUTIONS_SQL, &[]).await?;
+        let fence_owners = format!(
+            "WITH fenced AS (
+                UPDATE executions SET owner = NULL, owner_epoch = owner_epoch + 1
+                WHERE id IN {HELD_EXECUTIONS} AND owner IS NOT NULL RETURNING id)
+            SELECT pg_notify($1, id::text) FROM fenced"
+        );
+        transaction.write(&fence_owners, &[&EXECUTIONS_CHANNEL]).await?;
+        // This comes after the fence, so that it sees the last lease that an owner has created.
+        let stop_operations = format!(
+            "UPDATE remote_tasks SET is_cancelled = true
+            WHERE execution_id IN {HELD_EXECUTIONS} AND renewals IS NOT NULL AND reply IS NULL AND NOT is_cancelled"
+        );
+        transaction.write(&stop_operations, &[]).await?;
+        transaction.commit().await
     }
 
     /// Lists the held work. It is empty if the cluster is not held.

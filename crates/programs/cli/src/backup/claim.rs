@@ -50,7 +50,7 @@ pub(super) async fn run(node: &NodeArgs, database: Option<String>) -> Result<()>
         }
     }
     value["claimed_cluster"] = json!(is_for_this_cluster);
-    if is_own_database && local.hold.is_some() {
+    if is_own_database && local.is_held() {
         if is_running {
             hold::end(&config, &local).await?;
             lines.push("the held work is released".into());

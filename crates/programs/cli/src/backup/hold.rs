@@ -12,6 +12,8 @@ use uuid::Uuid;
 use super::local_cluster::LocalCluster;
 use crate::cluster::NodeArgs;
 
+const SUPERSEDED: &str = "this cluster is held, because another cluster has claimed its backups";
+
 #[derive(Subcommand)]
 pub(crate) enum HoldCommand {
     /// List the executions, schedules and policies that are held.
@@ -90,13 +92,14 @@ pub(super) async fn end(config: &NodeConfig, local: &LocalCluster) -> Result<()>
 
 async fn list(node: &NodeArgs) -> Result<()> {
     let Hold { local, work, .. } = Hold::read(node).await?;
-    let since = local.hold.map(|hold| hold.since);
+    let since = local.hold.as_ref().map(|hold| hold.since);
     let text = match since {
+        _ if local.is_superseded => format!("{SUPERSEDED}\n{}", describe(&work)),
         Some(since) => format!("this cluster has been held since {since:.0}\n{}", describe(&work)),
         None => "this cluster is not held".to_owned(),
     };
     let value = json!({
-        "held": since.is_some(), "since": since,
+        "held": local.is_held(), "since": since,
         "executions": work.executions, "schedules": work.schedules, "policies": work.policies,
     });
     node.print_result(&value, &text);
@@ -134,6 +137,10 @@ fn operator() -> WritableCluster {
 
 async fn release(selection: &Selection) -> Result<()> {
     let hold = Hold::read(&selection.node).await?;
+    ensure!(
+        !hold.local.is_superseded,
+        "{SUPERSEDED}: only `conclave backup claim` ends this hold"
+    );
     let is_outdated = matches!(hold.store.identity().await?, DatabaseIdentity::Marked(row) if row.is_outdated);
     ensure!(
         !is_outdated,
@@ -159,7 +166,7 @@ async fn release(selection: &Selection) -> Result<()> {
 
 async fn cancel(selection: &Selection) -> Result<()> {
     let hold = Hold::read(&selection.node).await?;
-    ensure!(hold.local.hold.is_some(), "this cluster is not held");
+    ensure!(hold.local.is_held(), "this cluster is not held");
     let ids = hold.select(selection)?;
     hold.store.held_executions_cancel(&operator(), &ids).await?;
     let mut schedules = Vec::new();

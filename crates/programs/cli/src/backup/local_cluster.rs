@@ -22,6 +22,8 @@ pub(super) struct LocalCluster {
     pub(super) hold: Option<RestoreHold>,
     /// Whether the cluster is a copy that no operator has claimed.
     pub(super) is_copy: bool,
+    /// Whether another cluster has taken this one's claim, which holds it even without `hold`.
+    pub(super) is_superseded: bool,
     pub(super) origin: Option<RestoreOrigin>,
     /// The primary's timeline, or zero before there is a database.
     pub(super) timeline: u32,
@@ -52,6 +54,7 @@ impl LocalCluster {
             target: inspection.backup_target,
             hold: inspection.restore_hold,
             is_copy: inspection.is_copy,
+            is_superseded: inspection.is_superseded,
             admin: Some(admin),
         })
     }
@@ -78,8 +81,13 @@ impl LocalCluster {
             target: state.setting(&BACKUP_TARGET)?,
             hold: state.setting(&RESTORE_HOLD)?,
             is_copy: state.is_copy(),
+            is_superseded: state.is_superseded(),
             admin: None,
         })
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.hold.is_some() || self.is_superseded
     }
 
     pub(super) fn admin(&self) -> Result<&AdminClient> {

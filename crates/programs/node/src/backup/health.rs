@@ -1,7 +1,7 @@
 //! The `archive` component: what this node knows itself, and what the primary's node has recorded for all nodes.
 
-use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::settings::{BACKUP_PRUNE_ERROR, BACKUP_TARGET};
+use conclave_cluster_state::{ClusterState, Hold};
 use conclave_runtime::clock;
 use conclave_status::details::{ArchiveDetails, VerificationDetails};
 use conclave_status::{CauseCode, Problem};
@@ -27,7 +27,10 @@ impl Backups {
         };
         add_records(&mut details, &state, clock::now());
         let is_primary = self.database.serving_epoch().is_some();
-        Some((problem(&details, is_primary), details))
+        // A cluster cannot archive while another one has the claim, which has its own cause in the status.
+        let is_claimed_elsewhere = state.hold().is_some_and(Hold::is_claimed_elsewhere);
+        let is_expected = is_claimed_elsewhere && details.target_error.is_none();
+        Some((problem(&details, is_primary).filter(|_| !is_expected), details))
     }
 }
 

@@ -1,43 +1,94 @@
-//! Ends the hold in the database once an operator has ended it in the cluster state.
+//! Makes the hold in the database follow the hold in the cluster state.
 //!
-//! A restore sets both. The cluster state holds webhooks and drills also while the database is down, and the database
-//! holds executions, schedules, policies and hooks in the transactions that would start them.
+//! The cluster state holds webhooks and drills also while the database is down, and the database holds executions,
+//! schedules, policies and hooks in the transactions that would start them. A restore sets both by itself.
 
 use std::time::Duration;
 
+use conclave_cluster_state::Hold;
 use conclave_consensus::Consensus;
 use conclave_runtime::Tasks;
-use conclave_runtime::job::{Job, Round, RoundResult, Work};
+use conclave_runtime::job::{self, Job, Round, RoundResult, Work};
 use conclave_store::Store;
 use tokio::sync::watch;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a superseded cluster holds the executions that users have created since.
+const SUPERSEDED_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The job needs only one successful round. All nodes are stopped for another restore, and the job "database
-/// identity" ends the holds that it starts.
-pub(super) fn follow_release(consensus: Consensus, store: Store, schema: watch::Receiver<bool>, tasks: &Tasks) {
-    let job = Job::new("restore hold")
-        .needs(&schema)
-        .only_while(consensus.released_condition())
-        .retry_after(RETRY_INTERVAL)
-        .quiet();
-    tasks.spawn_job(job, HoldRelease { consensus, store });
-}
-
-struct HoldRelease {
+/// Starts the job. The returned flag becomes `true` after its first round, which waits for both given flags.
+pub(super) fn start(
     consensus: Consensus,
     store: Store,
+    schema: &watch::Receiver<bool>,
+    is_claim_checked: &watch::Receiver<bool>,
+    tasks: &Tasks,
+) -> watch::Receiver<bool> {
+    let job = Job::new("restore hold")
+        .needs(schema)
+        .needs(is_claim_checked)
+        .retry_after(RETRY_INTERVAL)
+        .quiet();
+    let (round_ended, has_round_ended) = watch::channel(false);
+    let sync = HoldSync {
+        consensus,
+        store,
+        hold: None,
+        round_ended,
+    };
+    tasks.spawn_job(job, sync);
+    has_round_ended
 }
 
-impl Work for HoldRelease {
+struct HoldSync {
+    consensus: Consensus,
+    store: Store,
+    /// The hold that the last round has read.
+    hold: Option<Hold>,
+    round_ended: watch::Sender<bool>,
+}
+
+impl Work for HoldSync {
     async fn round(&mut self) -> RoundResult {
-        // A node that has just joined learns of the hold only now. The driver then waits for the release.
-        if self.consensus.linearizable().await?.is_held() {
-            return Ok(Round::More);
+        let result = self.sync().await;
+        // A database that rejects writes must still serve reads. The executor does not rely on this job to stay idle.
+        self.round_ended
+            .send_if_modified(|has_ended| !std::mem::replace(has_ended, true));
+        result
+    }
+
+    async fn wake(&mut self) {
+        let mut states = self.consensus.state();
+        while states.borrow_and_update().hold() == self.hold {
+            job::changed(&mut states).await;
         }
-        if self.store.hold_exists().await? {
-            self.store.hold_end().await?;
-            tracing::info!("the hold after the restore has ended");
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        (self.hold == Some(Hold::Superseded)).then_some(SUPERSEDED_INTERVAL)
+    }
+}
+
+impl HoldSync {
+    async fn sync(&mut self) -> RoundResult {
+        // Without this, a failed read would leave a difference that starts the next round at once.
+        self.hold = self.consensus.state().borrow().hold();
+        self.hold = self.consensus.linearizable().await?.hold();
+        match self.hold {
+            Some(Hold::Superseded) => self.store.hold_begin().await?,
+            Some(Hold::Restored | Hold::RestoredCopy) => {}
+            // A round that has read an older state may have ended the hold that the snapshot's restore began.
+            Some(Hold::ForeignSnapshot) => {
+                if !self.store.hold_exists().await? {
+                    self.store.hold_begin().await?;
+                }
+            }
+            None => {
+                if self.store.hold_exists().await? {
+                    self.store.hold_end().await?;
+                    tracing::info!("the hold has ended");
+                }
+            }
         }
         Ok(Round::Done)
     }

@@ -120,6 +120,14 @@ impl BackupParts {
     }
 }
 
+/// The flags that keep a starting node from acting as production. Each becomes `true` once.
+pub(crate) struct HoldFlags {
+    /// The cluster state shows whether another cluster has taken the claim.
+    pub(crate) is_claim_checked: watch::Receiver<bool>,
+    /// The schema is ready too, and the database is held if the cluster is.
+    pub(crate) is_database_ready: watch::Receiver<bool>,
+}
+
 /// This node's backup tasks.
 pub(crate) struct Backups {
     /// `None` if the configuration has no `backup` section.
@@ -131,12 +139,6 @@ pub(crate) struct Backups {
 
 impl Backups {
     pub(crate) fn start(parts: &BackupParts, tasks: &Tasks) -> Result<Self> {
-        hold::follow_release(
-            parts.consensus.clone(),
-            parts.store.clone(),
-            parts.schema.clone(),
-            tasks,
-        );
         let keys = KeyBackup {
             consensus: parts.consensus.clone(),
             store: parts.store.clone(),
@@ -153,6 +155,18 @@ impl Backups {
             database: parts.archived_database(),
             lacks_keys: keys.watch(tasks),
         })
+    }
+
+    /// Starts the jobs that find out whether this cluster is still the production one, and hold it otherwise.
+    pub(crate) fn start_hold(&self, parts: &BackupParts, tasks: &Tasks) -> HoldFlags {
+        let consensus = &parts.consensus;
+        let is_external = parts.database.is_none();
+        let is_claim_checked = conclave_backup::start_claim_check(consensus.clone(), self.target(), is_external, tasks);
+        let store = parts.store.clone();
+        HoldFlags {
+            is_database_ready: hold::start(consensus.clone(), store, &parts.schema, &is_claim_checked, tasks),
+            is_claim_checked,
+        }
     }
 
     pub(crate) fn shutdown_flush(&self) -> Live<Option<ShutdownFlush>> {

@@ -263,7 +263,9 @@ impl HealthReporter {
 
     pub(super) fn store(&self) -> Finding<StoreDetails> {
         let has_schema = *self.schema.borrow();
-        let problem = store_problem(has_schema, self.monitors.store.responds());
+        let has_quorum = self.consensus.leadership().borrow().has_quorum;
+        let is_checking_claim = has_quorum && !*self.monitors.is_claim_checked.borrow();
+        let problem = store_problem(is_checking_claim, has_schema, self.monitors.store.responds());
         let problem = self.database_guard.problem().or(problem);
         Finding::new(store_probe::TASK, problem, self.monitors.store.details())
     }
@@ -325,8 +327,10 @@ impl RaftCondition {
     }
 }
 
-fn store_problem(has_schema: bool, responds: bool) -> Option<Problem> {
-    let problem = if !has_schema {
+fn store_problem(is_checking_claim: bool, has_schema: bool, responds: bool) -> Option<Problem> {
+    let problem = if is_checking_claim {
+        Some((CauseCode::NodeStarting, "the claim in the backup target is being read"))
+    } else if !has_schema {
         Some((CauseCode::NodeStarting, "the database schema is being prepared"))
     } else if !responds {
         Some((
@@ -470,13 +474,16 @@ mod tests {
     #[test]
     fn a_node_is_starting_until_the_schema_is_ready() {
         for responds in [false, true] {
-            assert_eq!(code_of(store_problem(false, responds)), Some(CauseCode::NodeStarting));
+            assert_eq!(
+                code_of(store_problem(false, false, responds)),
+                Some(CauseCode::NodeStarting)
+            );
         }
         assert_eq!(
-            code_of(store_problem(true, false)),
+            code_of(store_problem(false, true, false)),
             Some(CauseCode::DatabaseUnreachable)
         );
-        assert_eq!(code_of(store_problem(true, true)), None);
+        assert_eq!(code_of(store_problem(false, true, true)), None);
     }
 
     #[test]

@@ -69,12 +69,13 @@ pub async fn serve_standalone_api(config: &NodeConfig, program: &Path, store: St
         schema: &schema,
     };
     let cluster = ClusterInputs {
-        state_log: &state_log,
+        state_log: Arc::new(state_log.clone()),
         live_managers: constant(vec![config.node.name.clone()], tasks),
         drained_managers: constant(Vec::new(), tasks),
         brokers: constant(Vec::new(), tasks),
         networks: constant(Default::default(), tasks),
         is_copy: constant(false, tasks),
+        may_run_work: constant(true, tasks),
         lost_entry_dirs: &Vec::new,
     };
     let application = Application::start(&inputs, cluster, WorkerStart::OnFirstOperation).await?;

@@ -139,11 +139,15 @@ impl Health {
 pub(super) fn start_history(startup: &Startup<'_>, components: &Components) -> Result<Live<WebhookStatus>> {
     let status_api = components.control_plane.status_api.clone();
     status_api.start_history(&startup.tasks.services);
+    let is_claim_checked = components.storage.is_claim_checked.clone();
     startup.settings.restart_on_change(
         "webhook settings",
         &startup.tasks.services,
         |config| config.status_api.webhooks.clone(),
-        move |config, tasks| Ok(status_api.start_webhooks(preflight::load_webhooks(config)?, tasks)),
+        move |config, tasks| {
+            let webhooks = preflight::load_webhooks(config)?;
+            Ok(status_api.start_webhooks(webhooks, &is_claim_checked, tasks))
+        },
     )
 }
 
@@ -161,6 +165,7 @@ fn start_monitors(startup: &Startup<'_>, components: &Components) -> Monitors {
         disk: control_plane.disk.clone(),
         is_file_port_blocked: file_probe::watch(storage.files.clone(), control_plane.consensus.clone(), services),
         schema: storage.schema.clone(),
+        is_claim_checked: storage.is_claim_checked.clone(),
         consensus: control_plane.consensus.clone(),
     }
 }

@@ -40,8 +40,10 @@ pub(super) struct Storage {
     pub(super) guard: Arc<DatabaseGuard>,
     /// This flag is set while writes must wait for a switchover.
     pub(super) write_pause: watch::Receiver<bool>,
-    /// This flag becomes `true` when the database schema is ready.
+    /// This flag becomes `true` when the database schema is ready, and the database is held if the cluster is.
     pub(super) schema: watch::Receiver<bool>,
+    /// This flag becomes `true` when the cluster state shows whether another cluster has taken the claim.
+    pub(super) is_claim_checked: watch::Receiver<bool>,
     pub(super) backup_target: Live<Option<CheckedTarget>>,
     pub(super) secrets: Secrets,
     pub(super) write_availability: watch::Receiver<WriteAvailability>,
@@ -89,7 +91,8 @@ impl Storage {
         // The archive outlives the services, so that it receives their last writes.
         let backups = Backups::start(&backup_parts, stores)?;
         let backup_target = backups.target();
-        let secrets = start_secrets(startup, consensus, &store);
+        let hold = backups.start_hold(&backup_parts, stores);
+        let secrets = start_secrets(startup, consensus, &store, &hold.is_claim_checked);
 
         let write_availability = primary_changes::track(consensus.clone(), store.clone(), schema.clone(), services);
         let outages = OutageRecorder {
@@ -109,7 +112,8 @@ impl Storage {
             store,
             guard,
             write_pause,
-            schema,
+            schema: hold.is_database_ready,
+            is_claim_checked: hold.is_claim_checked,
             backup_target,
             secrets,
             write_availability,
@@ -187,11 +191,16 @@ fn start_schema_migrations(
 }
 
 /// Creates the secret store, and starts key rotation and the renewal of Vault tokens.
-fn start_secrets(startup: &Startup<'_>, consensus: &Consensus, store: &Store) -> Secrets {
+fn start_secrets(
+    startup: &Startup<'_>,
+    consensus: &Consensus,
+    store: &Store,
+    is_claim_checked: &watch::Receiver<bool>,
+) -> Secrets {
     let services = &startup.tasks.services;
     let settings = Arc::new(secrets::RaftSettings(Arc::new(consensus.clone())));
     let secrets = Secrets::new(store.clone(), settings, startup.identity.cluster_key.clone());
-    secrets::start_jobs(&secrets, consensus, services);
+    secrets::start_jobs(&secrets, consensus, is_claim_checked, services);
     secrets
 }
 

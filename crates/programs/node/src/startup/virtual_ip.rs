@@ -9,7 +9,10 @@ use super::Startup;
 use crate::monitors::Monitors;
 
 pub(super) fn create(monitors: Monitors) -> VirtualIp {
-    VirtualIp::new(monitors.consensus.clone(), move || monitors.is_ready())
+    let is_claim_checked = monitors.is_claim_checked.clone();
+    VirtualIp::new(monitors.consensus.clone(), is_claim_checked, move || {
+        monitors.is_ready()
+    })
 }
 
 /// Describes an HTTPS port that the node also serves on the virtual IP.

@@ -46,12 +46,13 @@ pub(super) async fn start(
         view::brokers(consensus, services)
     };
     let cluster = ClusterInputs {
-        state_log: consensus,
+        state_log: Arc::new(consensus.clone()),
         live_managers: view::live_managers(consensus, services),
         drained_managers: view::drained_managers(consensus, services),
         brokers,
         networks: view::agent_networks(consensus, services),
         is_copy: view::is_copy(consensus, services),
+        may_run_work: view::may_run_work(consensus, storage.is_claim_checked.clone(), services),
         lost_entry_dirs: &|| consensus.lost_entry_dirs(),
     };
     let inputs = application_inputs(startup, storage);
@@ -126,10 +127,11 @@ pub(super) fn start_drills(
     };
     let identity = startup.identity.clone();
     let consensus = control_plane.consensus.clone();
+    let is_claim_checked = components.storage.is_claim_checked.clone();
     let start_schedule = move |config: &NodeConfig, tasks: &Tasks| {
         if let Some(schedule) = &config.drills.schedule {
             let runner = conclave_drill::Runner::new(config, identity.clone())?;
-            DrillSchedule::parse(schedule)?.start(runner, &consensus, tasks);
+            DrillSchedule::parse(schedule)?.start(runner, &consensus, &is_claim_checked, tasks);
         }
         Ok(())
     };

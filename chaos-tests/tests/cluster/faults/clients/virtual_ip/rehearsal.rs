@@ -68,7 +68,19 @@ async fn check(hosts: &Hosts) {
     run(&copy, "backup claim");
     production.wait_for_cause(1, "cluster_unclaimed").await;
     wait_for_holder(hosts, 2).await;
+    assert!(copy.is_ready(1).await && !production.is_ready(1).await);
     // A claim that was a mistake is undone in the same way.
+    copy.cluster.down(false, &Quiet).await.unwrap();
     run(&production, "backup claim");
     wait_for_holder(hosts, 1).await;
+
+    // The copy was stopped as the production cluster, and must not take the free address when it returns.
+    production.cluster.down(false, &Quiet).await.unwrap();
+    let acquisitions = || copy.log(1).matches("taking the virtual IP").count();
+    let before = acquisitions();
+    assert!(before > 0);
+    copy.cluster.start(1).await.unwrap();
+    copy.wait_for_cause(1, "cluster_unclaimed").await;
+    assert_eq!(acquisitions(), before);
+    assert!(holders(hosts).is_empty());
 }

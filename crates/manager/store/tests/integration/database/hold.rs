@@ -21,8 +21,8 @@ fn forced() -> NewExecution {
     }
 }
 
-/// Creates one piece of each kind of work, and holds it.
-async fn held_database(server: &TestDatabase) -> Store {
+/// Creates one piece of each kind of work.
+async fn busy_database(server: &TestDatabase) -> Store {
     let store = store(server).await;
     create_deployment(&store).await;
     let running = forced();
@@ -57,8 +57,13 @@ async fn held_database(server: &TestDatabase) -> Store {
         plan: Some(json!({})),
     };
     store.plugins_update_create(&update, &[]).await.unwrap();
+    connect(server).await.batch_execute(SCHEDULE_SQL).await.unwrap();
+    store
+}
+
+async fn held_database(server: &TestDatabase) -> Store {
+    let store = busy_database(server).await;
     let recovered = RecoveredStore(connect(server).await);
-    recovered.0.batch_execute(SCHEDULE_SQL).await.unwrap();
     recovered.hold(conclave_testkit::TestPostgres::USER).await.unwrap();
     store
 }
@@ -118,6 +123,40 @@ async fn no_kind_of_work_starts_until_the_hold_ends() {
     store.hold_end().await.unwrap();
     assert_eq!(startable(&store).await.len(), 8);
     assert_eq!(store.held_work().await.unwrap(), Default::default());
+}
+
+#[tokio::test]
+async fn holding_a_running_cluster_fences_its_executions_and_stops_their_operations() {
+    let server = TestDatabase::create().await;
+    let store = busy_database(&server).await;
+    let running = forced();
+    store.execution_create(&running).await.unwrap();
+    let claim = store.execution_claim(running.id, 0, "node1", "token").await;
+    let claim = claim.unwrap().unwrap();
+    let task = TaskOffer {
+        id: OperationId(Uuid::now_v7()),
+        worker: "node1".into(),
+        task: json!({}),
+        is_resumed: false,
+        token_hash: "lease".into(),
+    };
+    store.lease_create(&claim, &task, "worker").await.unwrap();
+    let leases = [task.token_hash];
+    assert_eq!(store.leases_renew(&leases).await.unwrap(), leases);
+
+    store.hold_begin().await.unwrap();
+    assert_eq!(startable(&store).await, BTreeSet::new());
+    assert!(store.leases_renew(&leases).await.unwrap().is_empty());
+    let status = store.execution_status_owned(&claim).await;
+    assert!(matches!(status, Err(StoreError::Fenced(_))), "{status:?}");
+
+    store.execution_create(&forced()).await.unwrap();
+    store.hold_begin().await.unwrap();
+    assert_eq!(startable(&store).await, BTreeSet::new());
+
+    store.hold_end().await.unwrap();
+    let claimable = store.executions_claimable(&[]).await.unwrap();
+    assert!(claimable.iter().any(|execution| execution.id == running.id));
 }
 
 #[tokio::test]

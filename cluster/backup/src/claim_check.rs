@@ -1,0 +1,140 @@
+//! Reads the claim once when a node starts, so that a site which returns after a takeover starts no work.
+//!
+//! While the cluster runs, the primary's node follows the claim in `target_check`. A failover therefore never waits for
+//! the target.
+
+use std::time::Duration;
+
+use conclave_cluster_state::backup::Unclaimed;
+use conclave_cluster_state::settings::{BACKUP_TARGET, UNCLAIMED};
+use conclave_cluster_state::{ClusterState, NodeId};
+use conclave_consensus::{Consensus, cluster_incarnation};
+use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
+use conclave_runtime::{FailureTimeout, Live, Tasks};
+use conclave_status::NodeReport;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::sync::watch;
+
+use crate::CheckedTarget;
+use crate::claim::Claim;
+use crate::target_check::supersedes;
+
+/// The longest time for which a target that cannot be read keeps production down. Errors are retried until then,
+/// because a share or the DNS may come up later than the nodes after a power failure.
+const TIMEOUT: FailureTimeout = FailureTimeout::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Starts the check. The returned flag becomes `true` when this node's cluster state shows the result, and stays so.
+pub fn start_claim_check(
+    consensus: Consensus,
+    target: Live<Option<CheckedTarget>>,
+    is_database_external: bool,
+    tasks: &Tasks,
+) -> watch::Receiver<bool> {
+    let has_quorum = Condition::watch(consensus.leadership(), |leadership| leadership.has_quorum);
+    let job = Job::new("claim check")
+        .only_while(has_quorum)
+        .backoff(POLL_INTERVAL, RETRY_INTERVAL)
+        .long_rounds(TIMEOUT.get() * 2)
+        .quiet();
+    let (is_checked, receiver) = watch::channel(false);
+    let check = ClaimCheck {
+        consensus,
+        target,
+        is_database_external,
+        is_superseded: None,
+        is_checked,
+    };
+    tasks.spawn_job(job, check);
+    receiver
+}
+
+struct ClaimCheck {
+    consensus: Consensus,
+    target: Live<Option<CheckedTarget>>,
+    is_database_external: bool,
+    /// The result, which a round that fails to commit it leaves to the next one.
+    is_superseded: Option<bool>,
+    is_checked: watch::Sender<bool>,
+}
+
+impl Work for ClaimCheck {
+    async fn round(&mut self) -> RoundResult {
+        if *self.is_checked.borrow() {
+            return Ok(Round::Done);
+        }
+        if self.is_superseded.is_none() {
+            let state = self.consensus.linearizable().await?;
+            self.is_superseded = Some(self.has_lost_claim(&state).await);
+        }
+        if self.is_superseded == Some(true) {
+            self.consensus.propose(UNCLAIMED.put(&Unclaimed::Superseded)).await?;
+        }
+        // This node must also have applied what another node has found.
+        self.consensus.linearizable().await?;
+        self.is_checked.send_replace(true);
+        Ok(Round::Done)
+    }
+}
+
+impl ClaimCheck {
+    async fn has_lost_claim(&self, state: &ClusterState) -> bool {
+        let has_target = state.setting(&BACKUP_TARGET) != Ok(None);
+        let may_have_claim = has_target && !state.is_copy();
+        let Some(system_id) = state.archive_id(self.is_database_external).filter(|_| may_have_claim) else {
+            return false;
+        };
+        tokio::select! {
+            claim = self.read_claim(&system_id) => {
+                claim.is_some_and(|claim| supersedes(&claim, state, &cluster_incarnation(state)))
+            }
+            () = self.wait_for_ready_peer(state) => false,
+            () = tokio::time::sleep(TIMEOUT.get()) => {
+                tracing::warn!(
+                    "timed out reading the claim in the backup target; starting as the production cluster, and retrying"
+                );
+                false
+            }
+        }
+    }
+
+    /// Retries until the target responds.
+    async fn read_claim(&self, system_id: &str) -> Option<Claim> {
+        loop {
+            // The status reports the error of a target that cannot be opened.
+            let Some(Ok(Some(repository))) = self.target.get().as_ref().map(CheckedTarget::current) else {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            };
+            match repository.read_claim(system_id).await {
+                Ok(claim) => return claim,
+                Err(error) => tracing::info!(%error, "failed to read the claim in the backup target; retrying"),
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// A node reports that it is ready only after its own check, so one check serves the whole cluster.
+    async fn wait_for_ready_peer(&self, state: &ClusterState) {
+        let me = self.consensus.me();
+        let peers = state.nodes().keys().filter(|node| **node != me);
+        let mut waits: FuturesUnordered<_> = peers.map(|peer| self.wait_until_ready(*peer)).collect();
+        if waits.next().await.is_none() {
+            std::future::pending().await
+        }
+    }
+
+    async fn wait_until_ready(&self, peer: NodeId) {
+        loop {
+            // A peer that is down or still starting has no report.
+            let response = self.consensus.report_of(peer).await.ok();
+            let report: Option<NodeReport> = response.and_then(|json| serde_json::from_value(json).ok());
+            if report.is_some_and(|report| report.ready) {
+                return;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
