@@ -25,7 +25,6 @@ IMMEDIATE_REMEDIES = {
 DELAYED_REMEDIES = {
     "archive_failing": ["backup create"],
     "recovery_point_late": ["backup create"],
-    "key_without_backup": ["backup create"],
     "verification_failed": ["backup create", "backup verify"],
     "backup_target_unusable": ["cluster settings unset backup", "backup change-passphrase", "backup change-target"],
     "backup_unreadable": ["backup create --keep 1"],

@@ -28,8 +28,12 @@ impl Conclave {
         let mut spec = benchmark::three_nodes(dir.join("cluster"), program, serde_json::Map::new());
         let target = (kind != SubjectKind::Conclave).then(|| dir.join("backups"));
         if let Some(target) = &target {
+            let passphrase_file = dir.join("passphrase");
+            std::fs::write(&passphrase_file, "correct horse battery")?;
             // A schedule creates the first backup at once.
-            let backup = serde_json::json!({"target": target, "schedule": "0 0 29 2 *"});
+            let schedule = "0 0 29 2 *";
+            let backup =
+                serde_json::json!({"target": target, "passphrase_file": passphrase_file, "schedule": schedule});
             spec.config.insert("backup".into(), backup);
         }
         let outcome = async {

@@ -152,8 +152,11 @@ def write_unneeded_data(step: Context, node: Node) -> None:
 
 
 def recover_on(step: Context, survivor: Node) -> None:
+    """The survivor has every write of the model, but the target may have others, such as those of health probes."""
     survivor.stop()
     result = step.cluster.run(survivor, RECOVER)
+    if "the backup target has data that this node lacks" in result.error:
+        result = step.cluster.run(survivor, f"{RECOVER} --discard-archived-writes")
     if not result.ok:
         raise Violation("recovery", f"`{RECOVER}` failed: {result}")
     continue_on(step, survivor)
@@ -177,7 +180,8 @@ def recover(step: Context) -> None:
         wait_until_caught_up(step, [survivor])
         survivor.stop()
         cluster.expect_refusal(survivor, RECOVER)
-        if step.chance(0.8) and not step.world.external_database:
+        is_target_ahead = step.chance(0.8) and not step.world.external_database
+        if is_target_ahead:
             cluster.target.valid_since = math.inf
             write_unneeded_data(step, others[0])
             for node in others[:2]:
@@ -185,6 +189,8 @@ def recover(step: Context) -> None:
             cluster.require(others[0], "backup create")
         for node in others:
             members.lose(cluster, node)
+        if is_target_ahead:
+            cluster.expect_refusal(survivor, RECOVER)
         recover_on(step, survivor)
     check_backups_and_add_nodes(step)
 

@@ -55,8 +55,6 @@ pub struct ArchiveOptions {
     pub verify: Arc<dyn Fn(BackupRepository, String) -> Pending<()> + Send + Sync>,
     /// Returns the number of transactions that have ended on the primary, without those of the health probes.
     pub revision: Arc<dyn Fn() -> Pending<i64> + Send + Sync>,
-    /// Returns whether the database has values whose key is in no backup.
-    pub lacks_keys: Arc<dyn Fn() -> Pending<bool> + Send + Sync>,
 }
 
 impl ArchiveOptions {

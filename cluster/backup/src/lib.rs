@@ -10,6 +10,7 @@
 //!
 //! See docs/operations/backup.md for usage, and decisions 20, 65, 72 and 83 for the design.
 
+mod adoption;
 mod archive;
 mod archive_slot;
 mod archived_database;
@@ -41,6 +42,7 @@ mod session;
 mod shutdown_flush;
 mod slot_maintenance;
 pub mod state;
+mod stopped_wal;
 mod storage;
 mod takeover;
 mod target;

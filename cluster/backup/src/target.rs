@@ -49,7 +49,6 @@ pub struct TargetUser<'a> {
 pub struct BackupTarget {
     storage: Storage,
     passphrase_file: Option<PathBuf>,
-    encrypts_if_new: bool,
     threads: DetachedThreads,
     /// Unwrapping is slow, and a node checks its target every few seconds.
     last_unwrapped: Arc<Mutex<Option<UnwrappedKey>>>,
@@ -72,7 +71,6 @@ impl BackupTarget {
         Ok(Self {
             storage: Storage::new(section)?,
             passphrase_file: section.passphrase_file.clone(),
-            encrypts_if_new: section.encrypt,
             threads: DetachedThreads::default(),
             last_unwrapped: Arc::default(),
         })
@@ -81,6 +79,11 @@ impl BackupTarget {
     /// Returns the location as it was configured.
     pub fn location(&self) -> &str {
         self.storage.location()
+    }
+
+    /// Returns the system identifiers of the stored databases, which needs no passphrase.
+    pub(crate) async fn databases(&self) -> Result<Vec<String>, BackupError> {
+        self.storage.databases().await
     }
 
     /// Opens whatever is at the location, in order to read it. This writes nothing.
@@ -144,9 +147,10 @@ impl BackupTarget {
     /// Makes this the target of a cluster, and sets it up if it is new. Returns what the cluster must remember.
     ///
     /// # Errors
-    /// Fails if the target lacks a feature, the passphrase does not decrypt what it has, or another cluster owns the
-    /// database's backups. Nothing is written to another cluster's target.
+    /// Fails if the target lacks a feature, the passphrase is missing or does not decrypt what it has, or the target is
+    /// another cluster's. Nothing is written to another cluster's target.
     pub async fn adopt(&self, user: TargetUser<'_>) -> Result<KnownTarget, BackupError> {
+        self.check_not_shared(user.system_id, user.owner).await?;
         let mut repository = self.open().await?;
         repository.check_owner(user.system_id, user.owner).await?;
         if repository.passphrase().is_some() && state::has_keys(&repository, user.system_id).await? {
@@ -160,8 +164,9 @@ impl BackupTarget {
         self.describe(&repository, user.cluster_key)
     }
 
-    /// Writes the target's ID, and its key if it is to be encrypted. A target that has backups stays unencrypted.
+    /// Writes the target's ID and its key. A target that has backups of releases 1 to 3 gets no key.
     async fn set_up(&self, existing: &BackupRepository) -> Result<(), BackupError> {
+        self.check_encryption().await?;
         let databases = existing.databases().await?;
         for system_id in &databases {
             // This fails for an encrypted target that has lost its key, which must not get a new ID.
@@ -179,7 +184,7 @@ impl BackupTarget {
             if !required.is_empty() {
                 return Err(self.unusable(required.join("; ")));
             }
-            if let Some(passphrase) = existing.passphrase().filter(|_| self.encrypts_if_new) {
+            if let Some(passphrase) = existing.passphrase() {
                 key = Some(wrap(Arc::new(TargetKey::generate()), passphrase).await?);
             }
         }
@@ -266,6 +271,7 @@ impl BackupTarget {
         known: Option<&KnownTarget>,
         user: TargetUser<'_>,
     ) -> Result<KnownTarget, BackupError> {
+        self.check_not_shared(user.system_id, user.owner).await?;
         let mut repository = self.open().await?;
         repository.check_owner(user.system_id, user.owner).await?;
         match known {
@@ -370,7 +376,7 @@ impl BackupTarget {
         Ok(Some(file))
     }
 
-    fn unusable(&self, reason: String) -> BackupError {
+    pub(crate) fn unusable(&self, reason: String) -> BackupError {
         let target = self.location().to_owned();
         BackupError::Target { target, reason }
     }

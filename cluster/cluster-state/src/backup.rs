@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ClusterState;
 use crate::database::Lsn;
-use crate::settings::{BACKUP_PROGRESS, BACKUP_TARGET, BACKUP_VERIFICATION, STATE_BACKUP_KEYS, secrets_key};
+use crate::settings::{BACKUP_PROGRESS, BACKUP_TARGET, BACKUP_VERIFICATION, secrets_key};
 
 /// The cluster's backup target. A node writes only to a target that matches this.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,16 +152,5 @@ impl ClusterState {
         let prefix = secrets_key::<()>().prefix();
         let names = self.settings().range(prefix.to_owned()..).map(|(name, _)| name);
         names.take_while(|name| name.starts_with(prefix)).cloned().collect()
-    }
-
-    /// Returns whether the operator makes backups, but none of them contains one of the encryption keys of secrets.
-    pub fn has_key_without_backup(&self) -> bool {
-        let target = self.setting(&BACKUP_TARGET).ok().flatten();
-        let in_state_backup = self.setting(&STATE_BACKUP_KEYS).ok().flatten();
-        let makes_backups = target.is_some() || in_state_backup.is_some();
-        let archives_keys = target.is_some_and(|target| target.passphrase_fingerprint.is_some());
-        let in_state_backup = in_state_backup.unwrap_or_default();
-        let is_missing = |name: &String| !in_state_backup.contains(name);
-        makes_backups && !archives_keys && self.secrets_key_names().iter().any(is_missing)
     }
 }

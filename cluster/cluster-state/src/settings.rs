@@ -88,8 +88,6 @@ pub const OUTAGES_SINCE: Setting<jiff::Timestamp> = Setting::new("history.outage
 pub const LATEST_DRILL: Setting<(u64, bool)> = Setting::new("drill.latest");
 /// The backup target that the cluster uses.
 pub const BACKUP_TARGET: Setting<KnownTarget> = Setting::new("backup.target");
-/// The names of the secrets keys in the latest file that `conclave cluster backup` has written.
-pub const STATE_BACKUP_KEYS: Setting<Vec<String>> = Setting::new("backup.state_backup_keys");
 /// How far the backups reach.
 pub const BACKUP_PROGRESS: Setting<BackupProgress> = Setting::new("backup.status.progress");
 /// The latest trial restore.
@@ -365,7 +363,6 @@ impl ClusterState {
             self.setting(&LATEST_DRILL).err(),
             self.setting(&OUTAGES_SINCE).err(),
             self.setting(&BACKUP_TARGET).err(),
-            self.setting(&STATE_BACKUP_KEYS).err(),
             self.setting(&BACKUP_PROGRESS).err(),
             self.setting(&BACKUP_VERIFICATION).err(),
             self.setting(&BACKUP_PRUNE_ERROR).err(),

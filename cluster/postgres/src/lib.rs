@@ -57,7 +57,7 @@ pub use local::LocalServer;
 pub use logins::{DEFAULT_LOGIN_CONNECTIONS, Login, Logins};
 pub use lost_writes::LostWrites;
 pub use network::{PrimaryCheck, warm_session_options};
-pub use offline::{StoppedDatabase, Upgraded};
+pub use offline::{StoppedDatabase, StoppedWal, Upgraded};
 pub use preload::preload_option;
 pub use segment_size::{InvalidSegmentSize, SegmentSize};
 

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use conclave_runtime::account::Account;
+use conclave_status::details::WalPosition;
 use conclave_types::Credential;
 
 use crate::DatabaseError;
@@ -22,6 +23,18 @@ pub struct Upgraded {
     pub version: u32,
     /// The copy's system identifier, which differs from that of every other database, including the current one.
     pub system_id: String,
+}
+
+/// The WAL of a stopped database.
+#[derive(Debug)]
+pub struct StoppedWal {
+    pub system_id: String,
+    /// The directory `pg_wal`.
+    pub directory: PathBuf,
+    /// The position at which the latest timeline and each of its ancestors begins, oldest first.
+    pub timeline_starts: Vec<WalPosition>,
+    /// The name of the segment in which a recovery would start. Earlier segments may have been recycled.
+    pub redo_segment: String,
 }
 
 impl StoppedDatabase {
@@ -59,6 +72,23 @@ impl StoppedDatabase {
     pub async fn identity(&self) -> Result<(String, u32), DatabaseError> {
         let system_id = self.programs.control_data().await?.system_id;
         Ok((system_id, self.programs.latest_timeline()?))
+    }
+
+    /// Describes the WAL, or returns `None` if there is no database.
+    ///
+    /// # Errors
+    /// Fails if its control file or its WAL directory cannot be read.
+    pub async fn wal(&self) -> Result<Option<StoppedWal>, DatabaseError> {
+        if !self.has_data() {
+            return Ok(None);
+        }
+        let control = self.programs.control_data().await?;
+        Ok(Some(StoppedWal {
+            system_id: control.system_id,
+            directory: self.programs.layout.data.join("pg_wal"),
+            timeline_starts: self.programs.latest_timeline_starts()?,
+            redo_segment: control.redo_segment,
+        }))
     }
 
     /// Returns whether an earlier restore began to replace the database and did not finish.

@@ -31,11 +31,6 @@ pub(crate) fn backup_problems(status: &ClusterStatus, hold: Option<Hold>) -> Vec
         let why = reports.filter_map(NodeReport::archive).find_map(check);
         problems.extend(why.map(|why| Cause::new(code, "cluster/backup", why, None)));
     }
-    let mut secrets = status.reports().filter_map(NodeReport::secrets);
-    if secrets.any(|secrets| secrets.key_without_backup) {
-        let why = "no backup contains the current encryption key, so a restore would lose the values of secrets";
-        problems.push(Cause::new(CauseCode::KeyWithoutBackup, "cluster/backup", why, None));
-    }
     problems
 }
 
@@ -100,7 +95,18 @@ fn unreadable_backups(archive: &ArchiveDetails) -> Option<String> {
     (!ids.is_empty()).then(|| format!("backups are damaged, incomplete or in cold storage: {}", ids.join(", ")))
 }
 
+/// Only a target that version 0.6 or earlier has set up can lack a passphrase.
+fn lacks_keys(archive: &ArchiveDetails) -> bool {
+    let written = archive.files.as_ref().filter(|files| files.archived_at.is_some());
+    archive.encrypted == Some(false) && written.is_some_and(|files| !files.has_keys)
+}
+
 fn late_recovery_point(archive: &ArchiveDetails) -> Option<String> {
+    if lacks_keys(archive) {
+        let why = "the backups lack the keys of secrets, because they have no passphrase: run `conclave backup \
+            configure` to add one";
+        return Some(why.into());
+    }
     let max_lag = archive.max_lag_seconds?;
     match archive.recovery_point {
         Some(point) => {

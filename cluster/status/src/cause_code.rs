@@ -287,9 +287,6 @@ cause_codes! {
     VerificationFailed = "verification_failed", Warning,
         "The last trial restore has failed.",
         "Run `conclave backup verify` for the reason. The warning ends when a trial restore passes.";
-    KeyWithoutBackup = "key_without_backup", Warning,
-        "No backup contains the key that secrets are encrypted with.",
-        "Set `backup.passphrase_file` on all nodes, or run `conclave cluster backup` again.";
     SecretsUnreadable = "secrets_unreadable", Warning,
         "No key of this cluster can decrypt some secrets.",
         "The leader's log names them. Create them again, or repeat the restore with a backup that has their key.";

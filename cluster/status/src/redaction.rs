@@ -38,7 +38,6 @@ impl CauseCode {
                 | Self::FilesLost
                 | Self::FilesMissing
                 | Self::FrequentElections
-                | Self::KeyWithoutBackup
                 | Self::LeaderUnreachable
                 | Self::LocksBlocking
                 | Self::MaintenanceMode

@@ -28,7 +28,10 @@ fn lost_fields(path: &str, released: &Value, current: &Value) -> Vec<String> {
 fn every_released_field_survives_decoding() {
     let status: ClusterStatus = serde_json::from_str(PREVIOUS_RELEASE).unwrap();
     let released: Value = serde_json::from_str(PREVIOUS_RELEASE).unwrap();
-    assert_eq!(lost_fields("", &released, &serde_json::json!(status)), [""; 0]);
+    let mut lost = lost_fields("", &released, &serde_json::json!(status));
+    // The changelog announces this removal.
+    lost.retain(|path| !path.ends_with("/key_without_backup"));
+    assert_eq!(lost, [""; 0]);
 }
 
 #[test]

@@ -36,16 +36,11 @@ impl Monitor {
         };
         let newest = contents.inventory.oldest_first().pop();
         let recorded = self.options.consensus.state().borrow().backup_progress();
-        let recovery_point = if (self.options.lacks_keys)().await? {
-            recorded.as_ref().and_then(|recorded| recorded.recovery_point)
-        } else {
-            newest.map(|_| RecoveryPoint { time, lsn: marker })
-        };
         let current = BackupProgress {
             target_id: repository.id().unwrap_or_default().to_owned(),
             system_id: system_id.to_owned(),
             backup_created_at: newest.map(|backup| backup.ended_at),
-            recovery_point,
+            recovery_point: newest.map(|_| RecoveryPoint { time, lsn: marker }),
             archived_until: marker,
             max_lag_seconds: self.max_lag_seconds(),
         };

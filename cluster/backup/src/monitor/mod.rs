@@ -187,13 +187,12 @@ impl Monitor {
             repository.add_segments_from(newest, &mut contents).await?;
         }
         self.store_idle_period(repository, system_id, wal, term).await;
-        let lacks_keys = (self.options.lacks_keys)().await?;
         let state = self.state.borrow().clone();
         let coverage = Coverage {
             inventory: &contents.inventory,
             history: &history,
             wal_until: wal.archived_until,
-            state_until: if lacks_keys { Lsn(0) } else { state.complete_until },
+            state_until: state.complete_until,
             state_times: &state.exact_times,
         };
         status.gap = coverage.gap();

@@ -84,7 +84,7 @@ pub struct FilesAtTime {
     pub is_complete: bool,
 }
 
-fn select_by_time(records: &[RecordName], time: Option<Timestamp>) -> Option<Selection> {
+pub(super) fn select_by_time(records: &[RecordName], time: Option<Timestamp>) -> Option<Selection> {
     let point = RestorePoint {
         lsn: Lsn(u64::MAX),
         time,

@@ -13,11 +13,20 @@ use super::selection::RestorePoint;
 /// The files and Consul keys of one instant.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Snapshot {
-    files: BTreeMap<FilePath, Entry>,
-    keys: BTreeMap<Arc<str>, KvWrite>,
+    pub(super) files: BTreeMap<FilePath, Entry>,
+    pub(super) keys: BTreeMap<Arc<str>, KvWrite>,
 }
 
 impl Snapshot {
+    pub(super) fn of(state: &ClusterState) -> Self {
+        let files = state.files().live().iter();
+        let keys = state.consul().kv().entries().iter();
+        Self {
+            files: files.map(|(path, live)| (path.clone(), live.entry.clone())).collect(),
+            keys: keys.map(|(key, entry)| (Arc::clone(key), to_kv_write(entry))).collect(),
+        }
+    }
+
     /// Applies a change if it may have started before the restore point.
     ///
     /// A file is written before the row that refers to it, and deleted after that row. If the restore point falls

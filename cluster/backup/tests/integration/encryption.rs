@@ -6,10 +6,11 @@ use std::process::Command;
 
 use base64::Engine;
 use bytes::Bytes;
-use conclave_backup::BackupError;
+use conclave_backup::{BackupError, BackupTarget};
+use conclave_net::ClusterKey;
 
 use crate::roundtrip::round_trip;
-use crate::{PASSPHRASE, adopt, directory_section, temp_dir, tree, with_passphrase};
+use crate::{PASSPHRASE, adopt, directory_section, temp_dir, tree, user, with_passphrase};
 
 const HISTORY: &str = "1\t0/3000000\tno recovery target specified\n";
 
@@ -53,11 +54,16 @@ async fn a_forged_or_moved_object_is_damaged() {
 }
 
 #[tokio::test]
-async fn encryption_can_be_turned_off_for_a_new_target() {
+async fn a_new_target_needs_a_passphrase() {
     let dir = temp_dir();
-    let mut section = with_passphrase(directory_section(dir.path()), dir.path());
-    section.encrypt = false;
-    assert!(!adopt(&section, "7").await.is_encrypted());
+    let section = directory_section(dir.path());
+    let cluster_key = ClusterKey::generate().unwrap();
+    let target = BackupTarget::new(&section).unwrap();
+    let error = target.adopt(user(&cluster_key, "7")).await.unwrap_err();
+    assert!(error.to_string().contains("must be encrypted"), "{error}");
+    assert!(!Path::new(&section.target).exists());
+
+    assert!(adopt(&with_passphrase(section, dir.path()), "7").await.is_encrypted());
 }
 
 /// Follows the manual's steps. age reads a passphrase only from a terminal, which `script` provides.

@@ -32,6 +32,18 @@ fn directory_section(dir: &Path) -> BackupSection {
     BackupSection::new(dir.join("backups").display().to_string())
 }
 
+/// Returns the section of a target that version 0.6 has set up without a passphrase. Tests can read and forge its
+/// objects.
+fn unencrypted_section(dir: &Path) -> BackupSection {
+    let section = directory_section(dir);
+    let file = Path::new(&section.target).join("target.json");
+    std::fs::create_dir_all(&section.target).unwrap();
+    std::fs::write(&file, r#"{"version": 1, "id": "unencrypted", "key": null}"#).unwrap();
+    std::fs::set_permissions(&section.target, std::fs::Permissions::from_mode(0o700)).unwrap();
+    std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600)).unwrap();
+    section
+}
+
 fn with_passphrase(section: BackupSection, dir: &Path) -> BackupSection {
     let file = dir.join("passphrase");
     std::fs::write(&file, PASSPHRASE).unwrap();

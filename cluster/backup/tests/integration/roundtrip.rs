@@ -19,7 +19,7 @@ use conclave_runtime::account::Account;
 use conclave_testkit::{TestPostgres, wait_until};
 use tokio_postgres::{Client, NoTls};
 
-use crate::{adopt, directory_section, temp_dir, tree};
+use crate::{adopt, temp_dir, tree, unencrypted_section};
 
 fn programs() -> Launcher {
     Launcher {
@@ -169,7 +169,7 @@ pub(crate) async fn system_id(client: &Client) -> String {
 /// Starts a server, and sets up its target in `dir`.
 pub(crate) async fn start_with_target(dir: &Path) -> (TestPostgres, BackupRepository, PathBuf) {
     let postgres = TestPostgres::start().await;
-    let section = directory_section(dir);
+    let section = unencrypted_section(dir);
     let repository = adopt(&section, &system_id(&client(postgres.port).await).await).await;
     (postgres, repository, section.target.into())
 }
@@ -272,7 +272,7 @@ async fn round_trip_with(section: &BackupSection, size: SegmentSize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn database_is_restored_from_a_private_directory() {
     let dir = temp_dir();
-    round_trip_with(&directory_section(dir.path()), SegmentSize::LARGE).await;
+    round_trip_with(&unencrypted_section(dir.path()), SegmentSize::LARGE).await;
     crate::encryption::assert_private(&tree(&dir.path().join("backups")));
 }
 

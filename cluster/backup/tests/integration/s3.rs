@@ -117,14 +117,14 @@ pub(crate) fn section(endpoint: String, dir: &std::path::Path) -> BackupSection 
     };
     BackupSection {
         s3,
-        ..BackupSection::new(TARGET)
+        ..with_passphrase(BackupSection::new(TARGET), dir)
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn database_is_restored_from_s3() {
     let s3 = TestS3::start().await;
-    round_trip(&with_passphrase(s3.section(), s3.dir.path())).await;
+    round_trip(&s3.section()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -200,7 +200,7 @@ async fn database_is_restored_from_seaweedfs() {
         .output();
     assert!(created.as_ref().unwrap().status.success(), "{created:?}");
 
-    let section = with_passphrase(section(endpoint, dir.path()), dir.path());
+    let section = section(endpoint, dir.path());
     let target = BackupTarget::new(&section).unwrap();
     assert_eq!(target.missing_features().await.unwrap(), []);
     round_trip(&section).await;

@@ -10,7 +10,7 @@ use conclave_backup::{BackupError, BackupRepository, Manifest, RestoreOptions, R
 use conclave_testkit::TestPostgres;
 
 use crate::roundtrip::{archive, client, create_options, restore_options, system_id};
-use crate::{adopt, directory_section, temp_dir, tree};
+use crate::{adopt, temp_dir, tree, unencrypted_section};
 
 const MIB: u64 = 1 << 20;
 
@@ -18,7 +18,7 @@ const MIB: u64 = 1 << 20;
 async fn back_up(dir: &Path, segment_mib: u64, segments: u32, bytes: i32) -> (BackupRepository, Manifest) {
     let postgres = TestPostgres::with_segment_size(segment_mib).await;
     let client = client(postgres.port).await;
-    let repository = adopt(&directory_section(dir), &system_id(&client).await).await;
+    let repository = adopt(&unencrypted_section(dir), &system_id(&client).await).await;
     let manifest = create(&repository, &create_options(&postgres, dir)).await.unwrap();
     // The server keeps the segments until they are archived, and its checkpoints are further apart than 256 MiB.
     client

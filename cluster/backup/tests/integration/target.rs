@@ -128,6 +128,32 @@ async fn a_lost_key_is_reported_and_repaired_but_never_replaced() {
 }
 
 #[tokio::test]
+async fn a_second_cluster_is_refused_but_an_upgraded_database_of_the_first_is_not() {
+    let fixture = Fixture::new().await;
+    let before = tree(&fixture.root);
+    let upgraded = user(&fixture.cluster_key, "8");
+    let second = TargetUser {
+        owner: "second",
+        ..upgraded
+    };
+    assert_fails(fixture.target.adopt(second).await, "another cluster, test");
+    assert_fails(
+        fixture.target.change_passphrase(None, second).await,
+        "another cluster, test",
+    );
+    fixture.set_passphrase("a generated passphrase");
+    assert_fails(fixture.target.adopt(second).await, "may be another cluster's");
+    assert_eq!(tree(&fixture.root), before);
+
+    fixture.set_passphrase(PASSPHRASE);
+    let recovered = TargetUser {
+        owner: "test/recovered",
+        ..upgraded
+    };
+    assert_eq!(fixture.target.adopt(recovered).await.unwrap().id, fixture.known.id);
+}
+
+#[tokio::test]
 async fn a_target_of_an_earlier_release_stays_unencrypted_and_a_copy_leaves_it_alone() {
     let dir = temp_dir();
     let section = with_passphrase(directory_section(dir.path()), dir.path());

@@ -8,6 +8,7 @@ use std::time::Duration;
 use conclave_runtime::Live;
 use conclave_runtime::account::Account;
 use conclave_runtime::process::{Process, Signal, kill_all};
+use conclave_status::details::WalPosition;
 use conclave_types::Credential;
 use tokio::process::Command;
 
@@ -299,6 +300,11 @@ impl Programs {
     /// Returns the highest timeline that has a history file. The first timeline has none.
     pub(crate) fn latest_timeline(&self) -> Result<u32, DatabaseError> {
         Ok(self.timelines().list()?.into_iter().max().unwrap_or(1))
+    }
+
+    /// Returns the position at which the latest timeline and each of its ancestors begins, oldest first.
+    pub(crate) fn latest_timeline_starts(&self) -> Result<Vec<WalPosition>, DatabaseError> {
+        self.timelines().starts(self.latest_timeline()?)
     }
 
     /// Returns the running postmaster of this data directory.

@@ -287,6 +287,16 @@ fn recovery_point_is_late_when_its_lag_exceeds_the_maximum() {
 }
 
 #[test]
+fn an_unencrypted_target_has_no_complete_recovery_point_without_a_passphrase() {
+    let with_files = |files: Value| summary_with_archive(json!({"encrypted": false, "files": files}));
+    let archived = |has_keys: bool| json!({"archived_at": Timestamp::UNIX_EPOCH, "has_keys": has_keys});
+    let late = (Health::Degraded, 1, vec!["recovery_point_late"]);
+    assert_eq!(with_files(archived(false)), late);
+    assert_eq!(with_files(archived(true)), (Health::Healthy, 1, vec![]));
+    assert_eq!(with_files(json!({})), (Health::Healthy, 1, vec![]), "a standby's node");
+}
+
+#[test]
 fn missing_recovery_point_is_late_when_the_backup_is_older_than_the_maximum_lag() {
     let with_age =
         |seconds: i64| summary_with_archive(json!({"max_lag_seconds": 90, "backup": {"age_seconds": seconds}}));

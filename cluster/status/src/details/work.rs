@@ -67,8 +67,6 @@ pub struct SecretsDetails {
     pub reencrypted: u64,
     /// Number of values that no key can decrypt.
     pub unreadable: u64,
-    /// Whether values are encrypted with a key that no backup contains.
-    pub key_without_backup: bool,
     /// The number of the tenants' secrets providers that this node cannot read.
     pub unavailable_providers: usize,
 }

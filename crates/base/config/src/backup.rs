@@ -18,14 +18,10 @@ pub struct BackupSection {
     /// nodes are lost.
     #[serde(default = "default_segment_seconds")]
     pub segment_seconds: u64,
-    /// Absolute path of a file with a passphrase or a random key of at least 12 bytes. If it is set, backups include
-    /// the cluster's keys and settings, and a new target is encrypted. A restore on a new machine needs the same file.
+    /// Absolute path of a file with a passphrase or a random key of at least 12 bytes, which encrypts the backups. A
+    /// new target needs it, and a restore on a new machine needs the same file.
     #[serde(default)]
     pub passphrase_file: Option<PathBuf>,
-    /// Whether everything in a new target is encrypted with the passphrase, if there is one. Otherwise only the
-    /// cluster's keys are. A target that is already in use does not change.
-    #[serde(default = "default_encrypt")]
-    pub encrypt: bool,
     /// A cron expression in UTC, such as `0 3 * * *`, for automatic backups. By default, there are none.
     #[serde(default)]
     pub schedule: Option<String>,
@@ -98,10 +94,6 @@ fn default_segment_seconds() -> u64 {
     60
 }
 
-fn default_encrypt() -> bool {
-    true
-}
-
 impl BackupSection {
     /// Returns a section with the default values.
     pub fn new(target: impl Into<String>) -> Self {
@@ -110,7 +102,6 @@ impl BackupSection {
             s3: S3Section::default(),
             segment_seconds: default_segment_seconds(),
             passphrase_file: None,
-            encrypt: default_encrypt(),
             schedule: None,
             keep: default_keep(),
             verify_schedule: None,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::cluster::{ClusterValues, file_references, insert_nested, nested_value};
 use crate::keys::is_within;
 use crate::load::{deserialize, read_text};
-use crate::{ConfigError, Key, NodeConfig};
+use crate::{ConfigError, Key, NodeConfig, REMOVED_KEYS};
 
 /// These keys exclude or need each other, so a node takes all of them from one source.
 const S3_CREDENTIALS: [&str; 6] = [
@@ -64,7 +64,10 @@ impl ConfigFile {
                 reason,
             }
         };
-        let document = conclave_yaml::to_json(text).map_err(|error| invalid(error.to_string()))?;
+        let mut document = conclave_yaml::to_json(text).map_err(|error| invalid(error.to_string()))?;
+        for key in REMOVED_KEYS {
+            remove_nested(&mut document, key);
+        }
         let config = deserialize(&document).map_err(invalid)?;
         let file = Self { document, config };
         file.check_scopes().map_err(invalid)?;

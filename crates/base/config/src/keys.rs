@@ -17,6 +17,9 @@ use crate::{
     VirtualIpSection, WebhookSection, Workflows,
 };
 
+/// The keys that an earlier release accepted. They are ignored, so that an upgraded node starts with its file.
+pub const REMOVED_KEYS: [&str; 1] = ["backup.encrypt"];
+
 /// A configuration key.
 #[derive(Debug)]
 pub struct Key {
@@ -329,7 +332,6 @@ declare_keys! {
         target: LIVE => without_final_slash,
         segment_seconds: LIVE.between(1, 86_400),
         passphrase_file: LIVE => Option::is_some,
-        encrypt: LIVE,
         schedule: LIVE.retention(),
         keep: LIVE.retention(),
         verify_schedule: LIVE,
@@ -432,7 +434,7 @@ mod tests {
             ("backup.schedule", "null", json!(null)),
             ("backup.target", "/mnt/a #b: c", json!("/mnt/a #b: c")),
             ("backup.s3.access_key_id", "0123", json!("0123")),
-            ("backup.encrypt", "false", json!(false)),
+            ("backup.s3.use_role", "false", json!(false)),
             ("retention.audit_days", "030", json!(30)),
             ("uploads.tenant_quota", "", json!("")),
             ("trusted_proxies", "::1, 192.0.2.1", json!(["::1", "192.0.2.1"])),

@@ -22,7 +22,7 @@ pub use backup::{BackupSection, S3Section};
 pub use cluster::{ClusterValues, SettingsCopy, file_references, insert_nested, nested_value};
 pub use file::{ConfigFile, ValueSource};
 pub use host::Host;
-pub use keys::Key;
+pub use keys::{Key, REMOVED_KEYS};
 pub use load::{ConfigError, DEFAULT_FILE, from_text, load};
 pub use monitoring::{DrillsSection, StatusApiSection, WebhookSection};
 pub use node::{

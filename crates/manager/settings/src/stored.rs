@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::configuration::{ConfigurationChange, StoredConfiguration};
 use conclave_cluster_state::settings::CONFIGURATION;
-use conclave_config::{ClusterValues, Key, SettingsCopy, file_references};
+use conclave_config::{ClusterValues, Key, REMOVED_KEYS, SettingsCopy, file_references};
 use conclave_net::ClusterKey;
 use conclave_runtime::{clock, durable};
 use serde::{Deserialize, Serialize};
@@ -63,6 +63,7 @@ impl ClusterSettings {
         };
         let mut stored = stored.unwrap_or_default();
         stored.values.extend(sealed.values);
+        stored.values.retain(|key, _| !REMOVED_KEYS.contains(&key.as_str()));
         Ok(Self {
             revision: stored.revision,
             values: stored.values,

@@ -177,7 +177,6 @@ impl Database for ExternalDatabase {
         let archived = read_archive(restore, &system_id).await?;
         let source = Source {
             system_id,
-            cluster_id: cluster_id.clone(),
             timeline: archived.timeline,
         };
         let database = Self {

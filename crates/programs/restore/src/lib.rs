@@ -8,8 +8,10 @@
 
 pub mod external;
 mod files;
+mod kept_state;
 mod keys;
 mod managed;
+mod newer_data;
 mod outcome;
 mod procedure;
 mod request;
@@ -17,7 +19,9 @@ mod settings;
 pub mod stopped_node;
 pub mod target;
 
+pub use kept_state::EMPTY_DATA_DIR_ADVICE;
 pub use keys::describe_skipped;
+pub use newer_data::{Comparison, NewerData, compare_with_target};
 pub use outcome::{DatabaseOutcome, ExternalOutcome, ManagedOutcome, Outcome};
 pub use procedure::restore;
 pub use request::RestoreRequest;

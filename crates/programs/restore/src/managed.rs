@@ -13,7 +13,7 @@ use conclave_store::RecoveredStore;
 
 use crate::procedure::{Database, Description, Restore, Source};
 use crate::stopped_node::{identity, open_database};
-use crate::target::choose_database;
+use crate::target::{choose_database, later_database};
 use crate::{DatabaseOutcome, ManagedOutcome};
 
 const NOT_RECOVERED: &str = "the database has not been recovered";
@@ -73,12 +73,19 @@ impl Database for ManagedDatabase {
         let repository = restore.repository.clone();
         let own_database = stopped.and_then(|stopped| stopped.state().database().system_id.as_deref());
         let system_id = choose_database(&repository, request.database.clone(), own_database).await?;
+        if request.database.is_none()
+            && let Some(later) = later_database(&repository, &system_id).await?
+        {
+            bail!(
+                "this node has database {system_id}, but the cluster has newer backups of database {later}: \
+                 use --database to choose one"
+            );
+        }
         let backup = request.backup.as_deref();
         let source = RestoreSource::plan(repository, &system_id, target, backup, request.timeline).await?;
         conclave_node::programs_for(restore.config, &source.manifest)?;
         let chosen = Source {
             system_id,
-            cluster_id: source.manifest.cluster_id.clone(),
             timeline: source.plan.timeline,
         };
         let database = Self {

@@ -8,16 +8,14 @@ use conclave_backup::state::{self, Snapshot};
 use conclave_cluster_state::backup::RestoreHold;
 use conclave_cluster_state::settings::{BACKUP_CLEANUP, BACKUP_PROGRESS, BACKUP_PRUNE_ERROR, RESTORE_HOLD};
 use conclave_config::NodeConfig;
-use conclave_consensus::{
-    IrreversibleStep, MemberResponses, RecoveredCluster, StepKind, StoppedNode, cluster_incarnation, identity_dir,
-    is_former_incarnation,
-};
+use conclave_consensus::{IrreversibleStep, MemberResponses, RecoveredCluster, StepKind, StoppedNode, identity_dir};
 use conclave_net::{NetError, NodeIdentity};
 use conclave_node::{DataDirectoryLock, describe_undecryptable};
 use conclave_runtime::clock;
 use conclave_store::{AgentEndpoints, RecoveredStore};
 
 use crate::external::ExternalDatabase;
+use crate::kept_state::other_owner;
 use crate::keys::{self, KeyArchive};
 use crate::managed::ManagedDatabase;
 use crate::stopped_node::{identity, lock_new_data_dir, lock_stopped_data_dir, salvage_state};
@@ -36,7 +34,6 @@ pub(crate) struct Restore<'a> {
 /// The part of the archive that a restore uses.
 pub(crate) struct Source {
     pub(crate) system_id: String,
-    pub(crate) cluster_id: String,
     pub(crate) timeline: u32,
 }
 
@@ -133,17 +130,17 @@ impl Restore<'_> {
         let (mut database, source) = D::plan(&mut self, existing.as_ref().map(|(_, stopped)| stopped)).await?;
         let mut skipped_keys = 0;
         let (_lock, mut stopped) = match existing {
-            Some(existing) => existing,
+            Some((lock, stopped)) => {
+                self.check_kept_state(&source.system_id, stopped.state()).await?;
+                (lock, stopped)
+            }
             None => {
                 let (lock, stopped) = self.initialize::<D>(&source, &mut skipped_keys).await?;
                 self.ensure_cluster_stopped(&stopped).await?;
                 (lock, stopped)
             }
         };
-        let owner = self.repository.owner(&source.system_id).await?;
-        let state = stopped.state();
-        let other_owner =
-            owner.filter(|owner| *owner != cluster_incarnation(state) && !is_former_incarnation(state, owner));
+        let other_owner = other_owner(&self.repository, &source.system_id, stopped.state()).await?;
         let is_copy = stopped.state().is_copy();
         hold(&mut stopped)?;
         let cluster_settings = settings::for_restored_node(&self.request.config_file, &mut stopped)?;
@@ -177,14 +174,14 @@ impl Restore<'_> {
     }
 
     fn check_keys_available(&self) -> Result<()> {
-        let commands = match self.config.external_database {
-            Some(_) => "`conclave cluster restore`",
-            None => "`conclave cluster restore` or `conclave cluster init`",
-        };
         ensure!(
-            self.repository.has_passphrase() && !self.request.database_only,
-            "this node must be initialized before it is restored: set `backup.passphrase_file` to restore the archived \
-             keys, or run {commands} first, and do not start the node yet"
+            self.repository.has_passphrase(),
+            "a restore on a new machine needs `backup.passphrase_file`. If these backups have no passphrase, see \
+             docs/operations/recovery.md#backups-without-a-passphrase"
+        );
+        ensure!(
+            !self.request.database_only,
+            "--database-only needs a node that has the cluster's files: omit it on a new machine"
         );
         Ok(())
     }
@@ -267,7 +264,7 @@ impl Restore<'_> {
         })
     }
 
-    /// Describes the values that the keys cannot decrypt, and fails unless their loss is expected or allowed.
+    /// Describes the values that the keys cannot decrypt, and fails unless the operator has allowed their loss.
     async fn check_secrets(
         &mut self,
         store: &RecoveredStore,
@@ -286,10 +283,9 @@ impl Restore<'_> {
             return Ok(lost);
         }
         let problem = describe_undecryptable(&lost);
-        // A node from `conclave cluster init` is known to lack the keys.
         ensure!(
-            self.request.allow_missing_keys || identity.cluster_id != source.cluster_id,
-            "{problem}. Wipe data_dir, and start again with a newer state backup or with the right passphrase. To \
+            self.request.allow_missing_keys,
+            "{problem}. Wipe data_dir, and start again with the right passphrase or with a newer state backup. To \
              restore everything else, add --allow-missing-keys"
         );
         self.warnings.push(format!("{problem}. Set them again"));

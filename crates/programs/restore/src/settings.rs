@@ -14,6 +14,10 @@ use crate::stopped_node::identity;
 
 const PASSPHRASE: &str = "backup.passphrase_file";
 
+pub(crate) fn is_target_access_or_passphrase(key: &str) -> bool {
+    is_target_access(key) || key == PASSPHRASE
+}
+
 pub(crate) fn warn_about_ignored_target(request: &RestoreRequest, effective: &NodeConfig) -> Result<()> {
     let file = ConfigFile::read(&request.config_file)?;
     if let Some((own, used)) = file.config().backup.as_ref().zip(effective.backup.as_ref())
@@ -35,8 +39,8 @@ pub(crate) fn for_restored_node(config_file: &Path, stopped: &mut StoppedNode) -
     let cluster_key = identity(config)?.cluster_key;
     let archived = ClusterSettings::read(stopped.state(), &cluster_key)?;
     let is_new_machine = SettingsCopy::read(&config.data_dir)?.revision == 0;
-    let is_access = |key: &str| is_target_access(key) || key == PASSPHRASE;
-    if !is_new_machine || config.backup.is_none() || !archived.values.keys().any(|key| is_access(key)) {
+    let has_archived_access = archived.values.keys().any(|key| is_target_access_or_passphrase(key));
+    if !is_new_machine || config.backup.is_none() || !has_archived_access {
         return Ok(archived);
     }
     let mut settings = archived.clone();
@@ -44,7 +48,7 @@ pub(crate) fn for_restored_node(config_file: &Path, stopped: &mut StoppedNode) -
     if file.value(PASSPHRASE).is_some() {
         settings.values.remove(PASSPHRASE);
     }
-    import_from_file(&mut settings, &file, is_access)?;
+    import_from_file(&mut settings, &file, is_target_access_or_passphrase)?;
     if settings.values != archived.values {
         let stored = settings.seal(&archived, &format!("the restore on {}", config.node.name))?;
         stopped.apply(CONFIGURATION.put(&stored))?;

@@ -1,7 +1,7 @@
 //! Finds a node's backup target, and a database in it.
 
 use anyhow::{Result, bail};
-use conclave_backup::{BackupRepository, BackupTarget};
+use conclave_backup::{BackupRepository, BackupTarget, Manifest};
 use conclave_config::NodeConfig;
 
 /// Returns the target in a node's configuration.
@@ -38,6 +38,27 @@ async fn describe_database(repository: &BackupRepository, system_id: &str) -> St
         ),
         None => "no complete backup".to_owned(),
     }
+}
+
+async fn newest_backup(repository: &BackupRepository, system_id: &str) -> Result<Option<Manifest>> {
+    let backups = repository.base_backups(system_id).await?.inventory.backups;
+    Ok(backups.into_values().max_by_key(|backup| backup.ended_at))
+}
+
+/// Returns the database that has replaced this one in its cluster, by an upgrade of PostgreSQL.
+pub(crate) async fn later_database(repository: &BackupRepository, system_id: &str) -> Result<Option<String>> {
+    let Some(mut newest) = newest_backup(repository, system_id).await? else {
+        return Ok(None);
+    };
+    let mut others = repository.databases().await?;
+    others.retain(|other| other != system_id);
+    for other in others {
+        let is_later = |backup: &Manifest| backup.cluster_id == newest.cluster_id && backup.ended_at > newest.ended_at;
+        if let Some(later) = newest_backup(repository, &other).await?.filter(is_later) {
+            newest = later;
+        }
+    }
+    Ok(Some(newest.system_id).filter(|newest| newest != system_id))
 }
 
 /// Returns the system identifier of the database to use: the requested one, this cluster's, or the only one in the

@@ -97,6 +97,7 @@ fn check_invalid_changes(test: &TestCluster) {
         ("set ports.rest 1", "belongs to each node"),
         ("set drills.schedule weekly", "not a valid cron expression"),
         ("set backup.target /not/mounted", "/not is not a directory"),
+        ("set backup.target /proc/backups", "a new target must be encrypted"),
         ("set backup.keep 3", "backup.target: is required"),
         (
             "set tls.key_file=env:PATH tls.certificate_file=env:PATH",
@@ -271,14 +272,11 @@ async fn wait_for_metrics_retention(test: &TestCluster, duration: &str) {
 #[ignore = "extended suite `full`; the tests of `settings::agreement` cover the decision"]
 async fn nothing_is_deleted_while_nodes_disagree_about_retention() {
     let backups = BackupDir::new();
-    let mut config = backups.config(json!({"encrypt": false}));
+    let mut config = backups.config(json!({}));
     config.remove("testing");
     let test = TestCluster::one_with(config).await;
     let _second = SecondNode(&test);
-    test.cluster
-        .join(2, &backups.config(json!({"encrypt": false})), &Quiet)
-        .await
-        .unwrap();
+    test.cluster.join(2, &backups.config(json!({})), &Quiet).await.unwrap();
     start(&test, 2).await;
     let api = test.api(1);
     api.deploy("app", "node_templates: {a: {type: cloudify.nodes.Root}}", &[])
@@ -297,11 +295,7 @@ async fn nothing_is_deleted_while_nodes_disagree_about_retention() {
         1,
         "retention: {events_days: 1, executions_days: 1, audit_days: 1, diagnostics_days: 1, metrics_days: 1}\n",
     );
-    set_section(
-        &test,
-        1,
-        &backups.section(json!({"encrypt": false, "schedule": "* * * * *", "keep": 1})),
-    );
+    set_section(&test, 1, &backups.section(json!({"schedule": "* * * * *", "keep": 1})));
     run(&test, 1, &["config", "reload"]);
     // Only this node has the schedule, and it has handed over for its restart.
     run(&test, 1, &["cluster", "set-active", "node1"]);

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use conclave_chaos_tests::{TestCluster, wait_for};
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use super::{BackupDir, set_section};
 use crate::faults::nodes::irreversible::wait_for_steps;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -53,13 +54,10 @@ async fn wait_for_archive(test: &TestCluster, after_timeline: u64, until: u64) -
 #[ignore = "extended suite `full`; `complete` and the tests of `backup` cover point-in-time restores"]
 async fn database_is_restored_to_a_point_between_two_writes() {
     let test = TestCluster::minimal(3).await;
-    let target = test.dir().join("backups");
+    let backups = BackupDir::new();
     for number in 1..=3 {
         test.stop(number).await;
-        test.configure(
-            number,
-            &format!("backup: {{target: {}, segment_seconds: 1}}\n", target.display()),
-        );
+        set_section(&test, number, &backups.section(json!({"segment_seconds": 1})));
         test.cluster.start(number).await.unwrap();
     }
     let healthy = test.cluster.wait_healthy(1, TIMEOUT).await;
@@ -103,11 +101,7 @@ async fn database_is_restored_to_a_point_between_two_writes() {
     assert!(beyond.contains("the archive has no WAL"), "{beyond}");
     let restored =
         backup(&test, &[&restore_args[..], &[&format_lsn(third)]].concat()).unwrap_or_else(|error| test.fail(&error));
-    assert_eq!(
-        restored["given_up"],
-        serde_json::json!(["node2", "node3"]),
-        "{restored}"
-    );
+    assert_eq!(restored["given_up"], json!(["node2", "node3"]), "{restored}");
     assert!(restored["timeline"].as_u64().unwrap() > old_timeline, "{restored}");
     test.cluster.start(1).await.unwrap();
     assert_eq!(rows(&test, 1).await, ["1", "2", "3"]);
@@ -153,6 +147,9 @@ async fn database_is_restored_to_a_point_between_two_writes() {
     std::fs::remove_dir_all(node.data_dir()).unwrap();
     let drill = |arguments: &[&str]| test.conclave(2, arguments);
     drill(&["cluster", "init"]).unwrap_or_else(|error| test.fail(&error));
+    let initialized = drill(&["backup", "restore"]).unwrap_err();
+    assert!(initialized.contains("with an empty data_dir"), "{initialized}");
+    std::fs::remove_dir_all(node.data_dir()).unwrap();
     let restored = drill(&["backup", "restore"]).unwrap_or_else(|error| test.fail(&error));
     assert_eq!(
         restored["backups_belong_to"], list["databases"][0]["owner"],
@@ -164,7 +161,10 @@ async fn database_is_restored_to_a_point_between_two_writes() {
     assert!(rejected.contains("conclave backup claim"), "{rejected}");
     let reports_cause = || async {
         let status = drill(&["cluster", "status"]).ok()?;
-        status["causes"].to_string().contains("is a restored copy").then_some(())
+        status["causes"]
+            .to_string()
+            .contains("is a restored copy")
+            .then_some(())
     };
     wait_for("the reason why nothing is archived", TIMEOUT, reports_cause).await;
     assert_eq!(

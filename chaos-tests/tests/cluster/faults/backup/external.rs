@@ -4,7 +4,7 @@ use conclave_chaos_tests::{Quiet, Scripted, TestCluster};
 use conclave_testkit::TestPostgres;
 use serde_json::{Map, Value, json};
 
-use super::{BackupDir, api, assert_fails, run, start, wait_for_causes, wait_for_recovery_point, wipe};
+use super::{BackupDir, RECOVER, api, assert_fails, run, start, wait_for_causes, wait_for_recovery_point, wipe};
 
 const WRITE_STATE: &str = "head -c 1M /dev/urandom > state; sha256sum state > sum";
 const CHECK_STATE: &str = "sha256sum -c sum";
@@ -89,7 +89,7 @@ async fn files_and_keys_are_restored_beside_an_intact_external_database() {
 #[ignore = "extended suite `full`; the test above covers the restore with one node"]
 async fn next_leader_continues_the_file_archive_and_a_state_backup_supplies_the_keys() {
     let server = TestPostgres::start().await;
-    let dir = BackupDir::new();
+    let dir = BackupDir::unencrypted();
     let config = config(&dir, &server, json!({"passphrase_file": null, "schedule": "0 3 * * *"}));
     let test = TestCluster::three_with(config.clone()).await;
     let state_file = dir.0.path().join("state");
@@ -109,9 +109,12 @@ async fn next_leader_continues_the_file_archive_and_a_state_backup_supplies_the_
     app.run(&test.client(other), WRITE_STATE).await;
     api(&test, other, "PUT", "secrets/last", json!({"value": "kept"})).await;
     wait_for_recovery_point(&test, other).await;
-    lose_all_nodes(&test).await;
+    (1..=3).for_each(|node| test.cluster.kill(node));
+    assert_fails(&test, leader, RECOVER, "files or Consul keys");
+    run(&test, other, RECOVER);
+    wipe(&test).await;
 
-    assert_fails(&test, 1, &["backup", "restore"], "conclave cluster restore");
+    assert_fails(&test, 1, &["backup", "restore"], "needs `backup.passphrase_file`");
     run(&test, 1, &["cluster", "restore", state_file]);
     run(&test, 1, &["backup", "restore"]);
     start(&test, 1).await;

@@ -3,10 +3,10 @@
 use conclave_chaos_tests::TestCluster;
 use serde_json::{Value, json};
 
-use super::{BackupDir, PASSPHRASE, assert_fails, files_below, recovery_point, run, start, wait_for_causes};
+use super::{BackupDir, PASSPHRASE, assert_fails, files_below, run, start, wait_for_causes};
 use super::{wait_for_recovery_point, wipe};
 
-const KEY_WITHOUT_BACKUP: &str = "key_without_backup cluster/backup";
+const LACKS_KEYS: &str = "recovery_point_late cluster/backup";
 
 async fn put_secret(test: &TestCluster, key: &str) {
     test.api(1)
@@ -19,28 +19,24 @@ async fn assert_readable(test: &TestCluster, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_state_backup_decrypts_secrets_until_a_reported_rotation() {
-    let backups = BackupDir::new();
+async fn an_old_target_without_a_passphrase_is_reported_and_restores_only_with_its_keys() {
+    let backups = BackupDir::unencrypted();
     let test = TestCluster::one_with(backups.config(json!({"passphrase_file": null}))).await;
     let first_day = test.dir().join("state").display().to_string();
     run(&test, 1, &["cluster", "backup", &first_day]);
     put_secret(&test, "password").await;
     run(&test, 1, &["backup", "create"]);
-    wait_for_recovery_point(&test, 1).await;
-    wait_for_causes(&test, 1, &[]).await;
-
-    let rotated_at = conclave_runtime::clock::now();
+    let point = wait_for_recovery_point(&test, 1).await;
+    let status = wait_for_causes(&test, 1, &[LACKS_KEYS]).await;
+    let why = status["causes"][0]["why"].as_str().unwrap();
+    assert!(why.contains("no passphrase"), "{why}");
     run(&test, 1, &["secrets", "rotate-key"]);
-    run(&test, 1, &["backup", "create"]);
-    let status = wait_for_causes(&test, 1, &[KEY_WITHOUT_BACKUP]).await;
-    let point = recovery_point(&status).unwrap();
-    assert!(
-        point <= rotated_at + jiff::SignedDuration::from_secs(1),
-        "{point} is after {rotated_at}"
-    );
-    run(&test, 1, &["cluster", "backup", &format!("{first_day}.new")]);
-    wait_for_causes(&test, 1, &[]).await;
     wait_for_recovery_point(&test, 1).await;
+
+    wipe(&test).await;
+    assert_fails(&test, 1, &["backup", "restore"], "needs `backup.passphrase_file`");
+    run(&test, 1, &["cluster", "init"]);
+    assert_fails(&test, 1, &["backup", "restore"], "--allow-missing-keys");
 
     wipe(&test).await;
     run(&test, 1, &["cluster", "restore", &first_day]);
@@ -66,7 +62,8 @@ async fn the_first_state_backup_decrypts_secrets_until_a_reported_rotation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unencrypted_target_restores_with_the_newest_keys_that_the_passphrase_opens() {
-    let backups = BackupDir::new();
+    let backups = BackupDir::unencrypted();
+    // The file of an upgraded node still has the key with which version 0.6 chose such a target.
     let test = TestCluster::one_with(backups.config(json!({"encrypt": false}))).await;
     put_secret(&test, "password").await;
     run(&test, 1, &["backup", "create"]);

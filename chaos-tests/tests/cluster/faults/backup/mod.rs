@@ -15,6 +15,7 @@ mod hold;
 mod idle;
 mod keys;
 mod lifecycle_rules;
+mod newer_data;
 mod one_history;
 mod reporting;
 mod snapshots;
@@ -31,6 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// The log message of a node that has waited for the backup target until its timeout.
 const CLAIM_TIMEOUT_MESSAGE: &str = "timed out reading the claim";
 const PASSPHRASE: &str = "correct horse battery";
+const RECOVER: &[&str] = &["cluster", "recover", "--i-have-lost-the-majority"];
 
 /// A directory for a target and its passphrase file.
 pub(crate) struct BackupDir(tempfile::TempDir);
@@ -39,6 +41,15 @@ impl BackupDir {
     pub(crate) fn new() -> Self {
         let dir = Self(tempfile::tempdir().unwrap());
         std::fs::write(dir.passphrase_file(), PASSPHRASE).unwrap();
+        dir
+    }
+
+    /// Returns a directory whose target version 0.6 has set up without encryption.
+    fn unencrypted() -> Self {
+        let dir = Self::new();
+        std::fs::create_dir(dir.target()).unwrap();
+        let target_file = json!({"version": 1, "id": "unencrypted", "key": null});
+        std::fs::write(dir.target().join("target.json"), target_file.to_string()).unwrap();
         dir
     }
 

@@ -5,7 +5,7 @@ use std::process::Command;
 use conclave_chaos_tests::{Quiet, TestCluster};
 use serde_json::{Value, json};
 
-use super::{BackupDir, api, assert_fails, run, start, wait_for_causes, wait_for_recovery_point, wipe};
+use super::{BackupDir, RECOVER, api, assert_fails, run, start, wait_for_causes, wait_for_recovery_point, wipe};
 
 async fn write(test: &TestCluster, node: u8, name: &str) {
     api(test, node, "PUT", &format!("secrets/{name}"), json!({"value": name})).await;
@@ -48,7 +48,8 @@ async fn backups_follow_a_cluster_that_was_recovered_on_a_former_primary() {
     run(&test, 2, &["backup", "create"]);
     test.cluster.down(false, &Quiet).await.unwrap();
 
-    run(&test, 1, &["cluster", "recover", "--i-have-lost-the-majority"]);
+    assert_fails(&test, 1, RECOVER, "database writes on timeline");
+    run(&test, 1, &[RECOVER, &["--discard-archived-writes"]].concat());
     start(&test, 1).await;
     let created = run(&test, 1, &["backup", "create", "--keep", "2"]);
     assert_eq!(run(&test, 1, &["backup", "verify"])["backup"], created["id"]);
@@ -87,6 +88,7 @@ async fn a_reverted_node_moves_above_its_own_archive_and_creates_a_backup() {
     );
     start(&test, 1).await;
     write(&test, 1, "lost").await;
+    run(&test, 1, &["cluster", "settings", "set", "workflows.task_retries", "3"]);
     wait_for_recovery_point(&test, 1).await;
     let list = || {
         run(&test, 1, &["backup", "list"])["databases"][0]["backups"]
@@ -98,6 +100,11 @@ async fn a_reverted_node_moves_above_its_own_archive_and_creates_a_backup() {
 
     wipe(&test).await;
     std::fs::rename(&image, &data_dir).unwrap();
+    for command in [RECOVER, &["backup", "restore", "--replace-database"]] {
+        let refusal = test.conclave(1, command).unwrap_err();
+        let names_setting = refusal.contains("workflows.task_retries");
+        assert!(names_setting && refusal.contains("with an empty data_dir"), "{refusal}");
+    }
     start(&test, 1).await;
     super::wait_for_condition("an automatic backup", || list() == 2).await;
     write(&test, 1, "later").await;

@@ -213,7 +213,9 @@ async fn a_hung_target_is_reported_and_blocks_nothing_else() {
     let test = TestCluster::minimal(1).await;
     // The sandbox of operations has a rule for each entry of a parent of `data_dir`.
     let target = test.dir().join("share");
-    restart_with(&test, 1, &json!({"target": target, "segment_seconds": 1})).await;
+    let backups = BackupDir::new();
+    let section = backups.section(json!({"target": target, "segment_seconds": 1}));
+    restart_with(&test, 1, &section).await;
     run(&test, 1, &["backup", "create"]);
     let share = HungShare::mount(&target);
     test.wait_for_detail(1, "archive_failing", "not responding").await;

@@ -5,6 +5,8 @@ use std::time::Duration;
 use conclave_chaos_tests::{Scripted, TestCluster, database_only, wait_for};
 use serde_json::{Value, json};
 
+use crate::faults::backup::BackupDir;
+
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn files(test: &TestCluster, arguments: &[&str]) -> Result<Value, String> {
@@ -24,8 +26,8 @@ pub(crate) async fn request_collection(test: &TestCluster) {
 async fn unused_copies_and_objects_are_deleted_and_the_rest_stays_readable() {
     let mut config = database_only();
     config.insert("operations".into(), json!({"workdir_cache": 0}));
-    let target = tempfile::tempdir().unwrap();
-    config.insert("backup".into(), json!({"target": target.path(), "segment_seconds": 1}));
+    let backups = BackupDir::new();
+    config.insert("backup".into(), backups.section(json!({"segment_seconds": 1})));
     let test = TestCluster::one_with(config).await;
     let client = test.client(1);
     let serving = Scripted::create(&client, "serving").await;

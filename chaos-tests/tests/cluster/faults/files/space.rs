@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::directories::files;
 use super::limits::{fill_disk, free_bytes};
+use crate::faults::backup::BackupDir;
 
 const MIB: u64 = 1 << 20;
 /// This is below the reserve of the file store, and high enough for a node to keep its roles.
@@ -147,12 +148,9 @@ fn old_versions_make_space_and_a_cancellation_or_deletion_ends_a_waiting_commit(
 #[test]
 #[ignore = "extended suite `full`; the test above and those of `workdirs` cover the release"]
 fn each_runbook_remedy_frees_a_full_node() {
-    let target = tempfile::tempdir().unwrap();
+    let backups = BackupDir::new();
     let mut config = database_only();
-    config.insert(
-        "backup".into(),
-        json!({"target": target.path(), "segment_seconds": 600}),
-    );
+    config.insert("backup".into(), backups.section(json!({"segment_seconds": 600})));
     on_small_disks(1, config, async |test| {
         let client = test.client(1);
         let api = test.api(1);

@@ -8,11 +8,12 @@ use serde_json::{Value, json};
 use tokio_postgres::{Client, NoTls};
 
 use super::{TIMEOUT, has_cause, wait_for_healthy};
+use crate::faults::backup::BackupDir;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_component_and_periodic_task_reports_a_success() {
-    let target = tempfile::tempdir().unwrap();
-    let backup = json!({"target": target.path(), "schedule": "0 3 * * *", "segment_seconds": 1});
+    let backups = BackupDir::new();
+    let backup = backups.section(json!({"schedule": "0 3 * * *", "segment_seconds": 1}));
     let config = json!({"backup": backup, "drills": {"schedule": "0 3 1 1 *"}});
     let test = TestCluster::one_with(serde_json::from_value(config).unwrap()).await;
     let silent = |status: &Value| {

@@ -6,6 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::{TIMEOUT, has_cause};
+use crate::faults::backup::BackupDir;
 
 const JUMP: SignedDuration = SignedDuration::from_hours(30 * 24);
 
@@ -36,9 +37,9 @@ fn query(test: &TestCluster, hosts: &Hosts, statement: &str) -> String {
 fn schedules_and_backups_continue_after_the_clock_was_ahead() {
     let Some(hosts) = Hosts::new(1) else { return };
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let target = tempfile::tempdir().unwrap();
+        let backups = BackupDir::new();
         let mut config = database_only();
-        let backup = json!({"target": target.path(), "schedule": "0 3 * * *", "segment_seconds": 5, "keep": 2});
+        let backup = backups.section(json!({"schedule": "0 3 * * *", "segment_seconds": 5, "keep": 2}));
         config.insert("backup".into(), backup);
         config.insert("retention".into(), json!({"events_days": 7}));
         let test = TestCluster::on_hosts_with_clocks(&hosts, 2048, config).await;

@@ -12,6 +12,7 @@ use conclave_runtime::{ShutdownTrigger, Tasks};
 use serde_json::{Value, json};
 
 use super::others;
+use crate::faults::backup::BackupDir;
 
 /// The task names that released versions show in the status and in metrics.
 const RELEASED_NAMES: &str = include_str!("released_jobs.txt");
@@ -52,7 +53,9 @@ pub(super) async fn stop_and_enable_all_jobs(test: &TestCluster, backup_target: 
     let created = openssl.output().unwrap();
     assert!(created.status.success(), "{created:?}");
     let tls = json!({"certificate_file": test.dir().join("cert.pem"), "key_file": test.dir().join("key.pem")});
-    let backup = json!({"target": backup_target});
+    let passphrase_file = test.dir().join("passphrase");
+    std::fs::write(&passphrase_file, "correct horse battery").unwrap();
+    let backup = json!({"target": backup_target, "passphrase_file": passphrase_file});
     let drills = json!({"schedule": "0 3 1 1 *"});
     test.configure(1, &format!("tls: {tls}\nbackup: {backup}\ndrills: {drills}\n"));
     let mut config = conclave_config::load(&test.cluster.layout().node(1).config_file()).unwrap();
@@ -162,9 +165,9 @@ async fn work_whose_end_the_database_rejects_is_reported_and_finishes_after_the_
 /// A job that skipped its work after a transient failure would be reported as stalled minutes later.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_job_succeeds_again_after_an_outage() {
-    let target = tempfile::tempdir().unwrap();
+    let backups = BackupDir::new();
     let mut config = database_only();
-    let backup = json!({"target": target.path(), "schedule": "0 3 * * *"});
+    let backup = backups.section(json!({"schedule": "0 3 * * *", "segment_seconds": 60}));
     config.insert("backup".into(), backup);
     let test = TestCluster::three_with(config).await;
     let primary = test.wait_for_recovery(1).await;

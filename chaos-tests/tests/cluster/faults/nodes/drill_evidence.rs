@@ -8,6 +8,8 @@ use conclave_runtime::process::{Process, Signal};
 use conclave_status::{DrillOutcome, DrillReport};
 use serde_json::json;
 
+use crate::faults::backup::BackupDir;
+
 const TIMEOUT: Duration = Duration::from_secs(120);
 const VERIFY_SIGNATURE: &str = "openssl verify -no_check_time -CAfile \"$0\" certificate &&
     openssl dgst -sha256 -verify <(openssl x509 -in certificate -pubkey) -signature <(base64 -d signature) report";
@@ -116,9 +118,9 @@ async fn drill_reports_are_signed_and_survive_an_early_stop() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended suite `full`; the tests of `backup verify` cover the restore"]
 async fn drill_restores_the_latest_backup() {
-    let target = tempfile::tempdir().unwrap();
+    let backups = BackupDir::new();
     let mut config = database_only();
-    config.insert("backup".into(), json!({"target": target.path()}));
+    config.insert("backup".into(), backups.section(json!({"segment_seconds": 60})));
     let test = TestCluster::one_with(config).await;
     test.conclave(1, &["backup", "create"]).unwrap();
     let has_recovery_point = |status: &serde_json::Value| status["recovery_point"].is_string();

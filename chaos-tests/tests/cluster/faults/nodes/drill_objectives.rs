@@ -9,6 +9,8 @@ use conclave_runtime::process::{Process, Signal, find};
 use conclave_status::DrillReport;
 use serde_json::{Value, json};
 
+use crate::faults::backup::BackupDir;
+
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 fn start(test: &TestCluster, arguments: &str) -> Child {
@@ -188,9 +190,9 @@ async fn a_drill_fails_if_its_node_runs_no_operation() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended suite `full`; the tests of `backup verify` cover the restore"]
 async fn a_drill_fails_if_no_backup_can_be_restored() {
-    let target = tempfile::tempdir().unwrap();
+    let backups = BackupDir::new();
     let mut config = database_only();
-    config.insert("backup".into(), json!({"target": target.path()}));
+    config.insert("backup".into(), backups.section(json!({"segment_seconds": 60})));
     let test = TestCluster::one_with(config).await;
     let report = run(&test, "freeze:primary --duration 1 --max-pause 60 --restore").await;
     assert_misses(&report, &["failed_restores"]);

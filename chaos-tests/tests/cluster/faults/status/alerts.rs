@@ -7,6 +7,7 @@ use conclave_chaos_tests::hosts::on_three_hosts;
 use conclave_chaos_tests::{TestCluster, package_dir, poll_until};
 use serde_json::{Value, json};
 
+use crate::faults::backup::BackupDir;
 use crate::faults::nodes::self_healing::fill_disk;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -81,76 +82,73 @@ async fn assert_fire(test: &TestCluster, expected: &[&str]) {
 
 #[test]
 fn each_fault_fires_its_alert() {
-    let target = tempfile::tempdir().unwrap();
-    on_three_hosts(
-        json!({"backup": {"target": target.path(), "segment_seconds": 3}}),
-        async |test, hosts| {
-            let _prometheus = start_prometheus(test);
-            let expected = [
-                "ConclaveAtRisk no_base_backup",
-                "ConclaveBackupTooOld",
-                "ConclaveRecoveryPointTooOld",
-            ];
-            let without_backup = |firing: &[String]| firing == expected;
-            wait_for_alerts(test, "only the missing backup", without_backup).await;
-            let primary = test.wait_for_recovery(1).await;
-            test.conclave(primary, &["backup", "create"])
-                .unwrap_or_else(|error| test.fail(&error));
-            wait_for_alerts(test, "only the backup's age", |firing| {
-                firing == ["ConclaveBackupTooOld"]
-            })
-            .await;
+    let backups = BackupDir::new();
+    on_three_hosts(json!({"backup": backups.section(json!({}))}), async |test, hosts| {
+        let _prometheus = start_prometheus(test);
+        let expected = [
+            "ConclaveAtRisk no_base_backup",
+            "ConclaveBackupTooOld",
+            "ConclaveRecoveryPointTooOld",
+        ];
+        let without_backup = |firing: &[String]| firing == expected;
+        wait_for_alerts(test, "only the missing backup", without_backup).await;
+        let primary = test.wait_for_recovery(1).await;
+        test.conclave(primary, &["backup", "create"])
+            .unwrap_or_else(|error| test.fail(&error));
+        wait_for_alerts(test, "only the backup's age", |firing| {
+            firing == ["ConclaveBackupTooOld"]
+        })
+        .await;
 
-            let standby = primary % 3 + 1;
-            let other = (primary + 1) % 3 + 1;
-            let down = format!("ConclaveNodeDown node{standby}");
-            hosts.isolate(standby);
-            let is_only_down = |firing: &[String]| firing == [down.as_str(), "ConclaveBackupTooOld"];
-            wait_for_alerts(test, "one alert for a node that is cut off", is_only_down).await;
-            hosts.heal();
-            test.wait_for_recovery(1).await;
+        let standby = primary % 3 + 1;
+        let other = (primary + 1) % 3 + 1;
+        let down = format!("ConclaveNodeDown node{standby}");
+        hosts.isolate(standby);
+        let is_only_down = |firing: &[String]| firing == [down.as_str(), "ConclaveBackupTooOld"];
+        wait_for_alerts(test, "one alert for a node that is cut off", is_only_down).await;
+        hosts.heal();
+        test.wait_for_recovery(1).await;
 
-            fill_disk(test, standby, 150 << 20);
-            hosts.block(other, "input", "udp dport 8301");
-            hosts.block(other, "output", "tcp dport 22000");
-            test.conclave(primary, &["cluster", "drain", &format!("node{other}")])
-                .unwrap();
-            test.conclave(primary, &["cluster", "failover", "pause"]).unwrap();
-            assert_fire(
-                test,
-                &[
-                    "ConclaveDegraded disk_low",
-                    "ConclaveDegraded network_link",
-                    "ConclaveDegraded file_port_blocked",
-                    "ConclaveAtRisk node_drained",
-                    "ConclaveAtRisk failover_paused",
-                ],
-            )
-            .await;
+        fill_disk(test, standby, 150 << 20);
+        hosts.block(other, "input", "udp dport 8301");
+        hosts.block(other, "output", "tcp dport 22000");
+        test.conclave(primary, &["cluster", "drain", &format!("node{other}")])
+            .unwrap();
+        test.conclave(primary, &["cluster", "failover", "pause"]).unwrap();
+        assert_fire(
+            test,
+            &[
+                "ConclaveDegraded disk_low",
+                "ConclaveDegraded network_link",
+                "ConclaveDegraded file_port_blocked",
+                "ConclaveAtRisk node_drained",
+                "ConclaveAtRisk failover_paused",
+            ],
+        )
+        .await;
 
-            hosts.block(primary, "input", "tcp dport 15432");
-            assert_fire(
-                test,
-                &[
-                    "ConclaveUnavailable commits_blocked",
-                    "ConclaveDegraded standby_not_streaming",
-                ],
-            )
-            .await;
-            hosts.unblock(primary);
+        hosts.block(primary, "input", "tcp dport 15432");
+        assert_fire(
+            test,
+            &[
+                "ConclaveUnavailable commits_blocked",
+                "ConclaveDegraded standby_not_streaming",
+            ],
+        )
+        .await;
+        hosts.unblock(primary);
 
-            test.cluster.kill(standby);
-            assert_fire(test, &[&down]).await;
-            test.cluster.kill(primary);
-            assert_fire(
-                test,
-                &["ConclaveUnavailable no_quorum", "ConclaveUnavailable no_primary"],
-            )
-            .await;
-            test.cluster.kill(other);
-            assert_fire(test, &["ConclaveAllNodesDown"]).await;
-        },
-    );
+        test.cluster.kill(standby);
+        assert_fire(test, &[&down]).await;
+        test.cluster.kill(primary);
+        assert_fire(
+            test,
+            &["ConclaveUnavailable no_quorum", "ConclaveUnavailable no_primary"],
+        )
+        .await;
+        test.cluster.kill(other);
+        assert_fire(test, &["ConclaveAllNodesDown"]).await;
+    });
 }
 
 #[test]

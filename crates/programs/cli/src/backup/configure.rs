@@ -152,7 +152,7 @@ impl ConfigureCommand {
         let mut archives = status.reports().filter_map(|report| report.archive());
         let is_encrypted = archives.any(|archive| archive.encrypted == Some(true));
         if !is_encrypted {
-            notes.push("only an empty target can be encrypted, and only if backup.encrypt is true".into());
+            notes.push("an earlier version set this target up; to encrypt the backups, change to an empty one".into());
         }
         Ok((is_encrypted, notes))
     }

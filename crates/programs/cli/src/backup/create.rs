@@ -189,13 +189,13 @@ fn describe_contents(manifest: &Manifest, has_files: bool, has_keys: bool) -> &'
             "it includes the files, the cluster state and the keys; back up the external database with its own tools"
         }
         (_, false) if !manifest.has_database() => {
-            "it includes the files, but neither the external database nor the cluster's keys: set \
-             `backup.passphrase_file`, or also run `conclave cluster backup`"
+            "it includes the files, but neither the external database nor the cluster's keys: run \
+             `conclave backup configure` to add a passphrase"
         }
         (true, true) => "it includes the database, the files, the cluster state and the keys",
         (true, false) => {
-            "it includes the database and the files, but not the cluster's keys: set `backup.passphrase_file`, \
-             or also run `conclave cluster backup`"
+            "it includes the database and the files, but not the cluster's keys: run `conclave backup configure` \
+             to add a passphrase"
         }
         (false, _) => {
             "it includes only the database, because the primary's node does not archive files: \

@@ -42,7 +42,7 @@ pub(crate) enum BackupCommand {
     Configure(Box<configure::ConfigureCommand>),
     /// Back up the database, the files and the cluster state.
     ///
-    /// The cluster's keys are included if `backup.passphrase_file` is set. Together with the continuous archive, a
+    /// It includes the cluster's keys. Together with the continuous archive, a
     /// backup can be restored to any later point in time. An external database is not included.
     #[command(after_help = "Example:\n  conclave backup create --keep 7")]
     Create {

@@ -17,6 +17,7 @@ pub(super) async fn check(node: &NodeArgs) -> Result<()> {
         Some(_) => LocalCluster::read(node, &config).await?.open(&target).await?,
         None => target.open().await?,
     };
+    target.check_encryption().await?;
     let missing = target.missing_features().await?;
     let is_usable = !missing.iter().any(|missing| missing.is_required);
     let mut lines: Vec<String> = missing.iter().map(ToString::to_string).collect();

@@ -171,8 +171,8 @@ pub(crate) enum ClusterCommand {
     Status(NodeArgs),
     /// Back up the cluster state: members, settings, encryption keys and the file manifest.
     ///
-    /// The backup contains neither the database nor the contents of files. Protect it like a password. If
-    /// `backup.passphrase_file` is set, `conclave backup create` includes the same state.
+    /// The backup contains neither the database nor the contents of files. Protect it like a password.
+    /// `conclave backup create` includes the same state.
     #[command(after_help = "Example:\n  conclave cluster backup /root/cluster-state.backup")]
     Backup {
         #[command(flatten)]
@@ -194,13 +194,17 @@ pub(crate) enum ClusterCommand {
     /// Turn this stopped node into a single-node cluster, after a majority was permanently lost.
     ///
     /// This is also how one of two nodes continues alone. The command contacts the other nodes first, and fails
-    /// if their responses show that a majority may still exist.
+    /// if their responses show that a majority may still exist. It also fails if the backup target has data that this
+    /// node lacks, or cannot be read.
     Recover {
         #[command(flatten)]
         node: NodeArgs,
         /// Confirm that the other nodes are lost and will never start again.
         #[arg(long)]
         i_have_lost_the_majority: bool,
+        /// Recover without reading the backup target, and give up the writes that only it has.
+        #[arg(long)]
+        discard_archived_writes: bool,
     },
     /// Print cluster events as they happen, until interrupted.
     Watch(NodeArgs),
@@ -382,8 +386,9 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
         ClusterCommand::Recover {
             node,
             i_have_lost_the_majority,
+            discard_archived_writes,
         } => {
-            recovery::recover(&node, i_have_lost_the_majority).await?;
+            recovery::recover(&node, i_have_lost_the_majority, discard_archived_writes).await?;
             stranded_agents::warn_about_recovery(&node)?;
         }
         ClusterCommand::Watch(node) => watch::watch(&node).await?,

@@ -4,13 +4,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use conclave_cluster_state::settings::STATE_BACKUP_KEYS;
-use conclave_consensus::{Backup, read_backup, restore as restore_state};
+use conclave_config::NodeConfig;
+use conclave_consensus::{Backup, StoppedNode, read_backup, restore as restore_state};
 use conclave_node::DataDirectoryLock;
-use conclave_restore::external;
 use conclave_restore::stopped_node::{
     ensure_not_running, ensure_unused, identity, lock_stopped_data_dir, open_database, prepare_data_dir, salvage_state,
 };
+use conclave_restore::{Comparison, EMPTY_DATA_DIR_ADVICE, NewerData, compare_with_target, external};
 use conclave_runtime::durable::{self, Durability};
 use conclave_settings::ClusterSettings;
 use serde_json::{Value, json};
@@ -49,13 +49,8 @@ pub(super) async fn backup(node: &NodeArgs, file: &Path) -> Result<()> {
             return Err(error);
         }
     };
-    let recorded = admin
-        .propose(STATE_BACKUP_KEYS.put(&backup.state.secrets_key_names()))
-        .await;
-    recorded.with_context(|| format!("{} is complete, but the cluster has not recorded it", file.display()))?;
     let text = format!(
-        "{} contains {}\nthis file includes the cluster's keys: protect it like a password, and repeat this command \
-         after each key rotation",
+        "{} contains {}\nthis file includes the cluster's keys: protect it like a password",
         file.display(),
         summary(&backup)
     );
@@ -117,7 +112,7 @@ pub(super) async fn restore(node: &NodeArgs, file: &Path, is_rehearsal: bool) ->
 }
 
 /// Turns this node into a single-node cluster.
-pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool) -> Result<()> {
+pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool, discards_archived_writes: bool) -> Result<()> {
     if !is_confirmed {
         bail!(
             "this turns the node into a single-node cluster, which keeps one copy of each write, and discards writes \
@@ -136,6 +131,10 @@ pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool) -> Result<()> {
             stopped.adopt_database(system_id, timeline);
         }
     }
+    let comparison = match discards_archived_writes {
+        true => "warning: the backup target was not checked, and writes that only it has are discarded",
+        false => check_target(&config, &stopped).await?,
+    };
     let recovered = stopped.recover(&identity(&config)?, &peer_address).await?;
     let mut lines = vec![format!(
         "{} is now a single-node cluster, as of Raft log entry {}",
@@ -146,13 +145,9 @@ pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool) -> Result<()> {
             "removed: {}. They must never start again with their old data: wipe them and join them again",
             recovered.removed_nodes.join(", ")
         ));
-        lines.push(
-            "writes that only they had acknowledged are lost; a cluster of two nodes has no such writes. If this \
-             node was behind, a backup target may have them: check `conclave backup list`, and run `conclave backup \
-             restore` before the first start"
-                .to_owned(),
-        );
+        lines.push("writes that only they had acknowledged are lost; a cluster of two nodes has no such writes".into());
     }
+    lines.push(comparison.into());
     lines.extend(recovered.damage_warning());
     lines.push(format!(
         "start this node with `conclave manager --config {}`",
@@ -165,6 +160,42 @@ pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool) -> Result<()> {
     });
     node.print_result(&value, &text);
     Ok(())
+}
+
+/// Fails unless this node has everything that its backup target could restore. Returns a line for the report.
+async fn check_target(config: &NodeConfig, stopped: &StoppedNode) -> Result<&'static str> {
+    let refusal = match compare_with_target(config, stopped.state()).await {
+        Ok(Comparison::Current) => return Ok("the backup target has no writes that this node lacks"),
+        Ok(Comparison::NoOwnTarget) => return Ok("this node knows of no backup target with the cluster's writes"),
+        Ok(Comparison::Behind(newer)) => format!(
+            "the backup target has data that this node lacks: {}. To keep it, {}. To recover without it, add \
+             --discard-archived-writes",
+            newer.findings.join("; "),
+            restore_advice(config, stopped, &newer)
+        ),
+        Err(error) => format!(
+            "failed to compare this node with the backup target, which may have newer writes: {error:#}. Repair that \
+             and repeat this command, or add --discard-archived-writes to recover without the target"
+        ),
+    };
+    if let Some(running) = stopped.contact_members(&identity(config)?).await?.running() {
+        bail!("the majority may not be lost: {running} responded, so run `conclave status` there. Also, {refusal}");
+    }
+    bail!(refusal)
+}
+
+fn restore_advice(config: &NodeConfig, stopped: &StoppedNode, newer: &NewerData) -> String {
+    if newer.needs_empty_data_dir {
+        return EMPTY_DATA_DIR_ADVICE.to_owned();
+    }
+    let mut command = String::from("conclave backup restore");
+    if !stopped.other_nodes().is_empty() {
+        command.push_str(" --give-up-other-nodes");
+    }
+    if config.external_database.is_none() {
+        command.push_str(" --replace-database");
+    }
+    format!("run `{command}` instead")
 }
 
 fn format_names(names: &[String]) -> String {

@@ -2,7 +2,6 @@
 
 mod health;
 mod hold;
-mod key_backup;
 mod trial;
 
 use std::sync::Arc;
@@ -25,7 +24,6 @@ use futures::FutureExt;
 use tokio::sync::watch;
 
 use conclave_settings::LiveSettings;
-use key_backup::KeyBackup;
 pub use trial::{Trial, TrialOptions, describe_missing_files, describe_undecryptable, trial_restore};
 
 const IDLE_SEGMENT_AGE: Duration = Duration::from_secs(3600);
@@ -134,16 +132,11 @@ pub(crate) struct Backups {
     archive: Live<Option<Arc<Archive>>>,
     consensus: Consensus,
     database: ArchivedDatabase,
-    lacks_keys: watch::Receiver<bool>,
 }
 
 impl Backups {
     pub(crate) fn start(parts: &BackupParts, tasks: &Tasks) -> Result<Self> {
-        let keys = KeyBackup {
-            consensus: parts.consensus.clone(),
-            store: parts.store.clone(),
-        };
-        let archive = start_archive(parts.clone(), keys.clone(), tasks)?;
+        let archive = start_archive(parts.clone(), tasks)?;
         if let Some(database) = &parts.database {
             let consensus = parts.consensus.clone();
             let has_archiver = archive.map(|archive| archive.is_some());
@@ -153,7 +146,6 @@ impl Backups {
             archive,
             consensus: parts.consensus.clone(),
             database: parts.archived_database(),
-            lacks_keys: keys.watch(tasks),
         })
     }
 
@@ -177,21 +169,16 @@ impl Backups {
     pub(crate) fn target(&self) -> Live<Option<CheckedTarget>> {
         self.archive.map(|archive| archive.as_deref().map(Archive::target))
     }
-
-    /// Returns whether values are encrypted with a key that no backup contains.
-    pub(crate) fn lacks_keys(&self) -> bool {
-        *self.lacks_keys.borrow()
-    }
 }
 
 /// Runs the archive's tasks whenever the configuration has a target.
-fn start_archive(parts: BackupParts, keys: KeyBackup, tasks: &Tasks) -> Result<Live<Option<Arc<Archive>>>> {
+fn start_archive(parts: BackupParts, tasks: &Tasks) -> Result<Live<Option<Arc<Archive>>>> {
     let settings = parts.settings.clone();
     let start = move |config: &NodeConfig, tasks: &Tasks| {
         let Some(section) = &config.backup else {
             return Ok(None);
         };
-        let options = archive_options(&parts, config, section, keys.clone())?;
+        let options = archive_options(&parts, config, section)?;
         Ok(Some(Arc::new(Archive::start(&options, tasks))))
     };
     // The running archive follows `backup.keep`, so a change of that key does not interrupt a backup.
@@ -204,12 +191,7 @@ fn start_archive(parts: BackupParts, keys: KeyBackup, tasks: &Tasks) -> Result<L
     settings.restart_on_change("backup settings", tasks, section, start)
 }
 
-fn archive_options(
-    parts: &BackupParts,
-    config: &NodeConfig,
-    section: &BackupSection,
-    keys: KeyBackup,
-) -> Result<ArchiveOptions> {
+fn archive_options(parts: &BackupParts, config: &NodeConfig, section: &BackupSection) -> Result<ArchiveOptions> {
     let state = parts.consensus.state();
     let owner: OwnerNameFn = Arc::new(move || cluster_incarnation(&state.borrow()));
     let create_options = {
@@ -234,15 +216,6 @@ fn archive_options(
         }
         .boxed()
     };
-    let lacks_keys = move || {
-        let keys = keys.clone();
-        async move {
-            keys.is_lacking()
-                .await
-                .map_err(|error| BackupError::Other(error.to_string()))
-        }
-        .boxed()
-    };
     let (schedule, verify_schedule) = schedules(section)?;
     let keep = parts.settings.agreed(|config| Some(config.backup.as_ref()?.keep));
     Ok(ArchiveOptions {
@@ -259,6 +232,5 @@ fn archive_options(
         create_options: Arc::new(create_options),
         verify: Arc::new(verify),
         revision: Arc::new(revision),
-        lacks_keys: Arc::new(lacks_keys),
     })
 }

@@ -245,7 +245,6 @@ impl HealthReporter {
     /// Only the leader's details are authoritative, because only the leader rotates keys.
     pub(super) fn secrets(&self) -> Finding<SecretsDetails> {
         let details = SecretsDetails {
-            key_without_backup: self.backups.lacks_keys(),
             unavailable_providers: self.secrets.unavailable_providers(),
             ..self.secrets.rotation()
         };

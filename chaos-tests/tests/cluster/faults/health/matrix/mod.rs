@@ -19,6 +19,7 @@ use serde_json::{Map, Value, json};
 
 use super::{ALL, TIMEOUT, has_cause, make_active, others, wait_for_healthy};
 use crate::api::resources::ldap::{create_certificate, start_slapd};
+use crate::faults::backup::BackupDir;
 
 /// A slowed process stands for this long at a time, which is below every timeout.
 const PROCESS_STOP_TIME: Duration = Duration::from_millis(160);
@@ -240,10 +241,9 @@ async fn backup_target() {
     disks::mount_new(&target);
     let _mounted = Mounted(&target);
     let mut config = database_only();
-    config.insert(
-        "backup".into(),
-        json!({"target": target, "schedule": "0 3 * * *", "segment_seconds": 1}),
-    );
+    let backups = BackupDir::new();
+    let section = json!({"target": target, "schedule": "0 3 * * *", "segment_seconds": 1});
+    config.insert("backup".into(), backups.section(section));
     let test = TestCluster::one_with(config).await;
     let assert_archives = async || {
         test.conclave(1, &["backup", "create"])

@@ -205,9 +205,17 @@ impl<'a> Change<'a> {
 
     async fn check_target(&self, after: &NodeConfig) -> Result<()> {
         let Some(section) = &after.backup else { return Ok(()) };
+        let directory = Path::new(&section.target);
+        let is_missing_directory = directory.is_absolute() && !directory.exists();
+        let parent = directory.parent().unwrap_or(directory);
+        ensure!(
+            !is_missing_directory || parent.is_dir(),
+            "backup.target: {} is not a directory: mount or create it on all nodes",
+            parent.display()
+        );
         let target = BackupTarget::new(section)?;
         match (self.state.setting(&BACKUP_TARGET)?, self.target_check) {
-            (None, _) | (_, TargetCheck::NewTarget) => drop(target.open().await?),
+            (None, _) | (_, TargetCheck::NewTarget) => self.check_new_target(&target).await?,
             (Some(known), TargetCheck::NewPassphrase) => {
                 target.check_new_passphrase(&known).await?;
                 self.check_owner(&known).await?;
@@ -219,15 +227,8 @@ impl<'a> Change<'a> {
                 )?;
             }
         }
-        let directory = Path::new(&section.target);
-        if directory.is_absolute() && !directory.exists() {
+        if is_missing_directory {
             // The primary's node creates the directory, and checks its features then.
-            let parent = directory.parent().unwrap_or(directory);
-            ensure!(
-                parent.is_dir(),
-                "backup.target: {} is not a directory: mount or create it on all nodes",
-                parent.display()
-            );
             return Ok(());
         }
         let missing_features = target.missing_features().await?;
@@ -235,6 +236,15 @@ impl<'a> Change<'a> {
             bail!("backup.target: {missing}");
         }
         Ok(())
+    }
+
+    /// Fails if the primary's node would refuse the target.
+    async fn check_new_target(&self, target: &BackupTarget) -> Result<()> {
+        if let Some(system_id) = self.state.archive_id(self.config.external_database.is_some()) {
+            let owner = cluster_incarnation(&self.state);
+            target.check_not_shared(&system_id, &owner).await?;
+        }
+        Ok(target.check_encryption().await?)
     }
 
     /// Fails if another cluster owns the backups, because only the owner can change their passphrase.
