@@ -60,7 +60,7 @@ pub struct SetSnapshotStatus {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RestoreSnapshot {
-    /// Replaces the data of a manager that is not empty.
+    /// Replaces the data of a manager that is not empty, and accepts secrets that this cluster cannot decrypt.
     pub force: bool,
     /// Not supported if true, like `no_reboot`.
     pub restore_certificates: bool,

@@ -85,6 +85,10 @@ impl KeyRing {
         self.current_key().map(|(id, _)| id)
     }
 
+    pub(crate) fn ids(&self) -> Vec<Uuid> {
+        self.0.keys().copied().collect()
+    }
+
     /// Returns the generation of the current key, or 0 if there is none.
     pub(crate) fn generation(&self) -> u64 {
         self.current_key().map_or(0, |(_, key)| key.generation)

@@ -222,6 +222,14 @@ impl Secrets {
         plaintext.ok_or_else(|| SecretError::Unreadable(describe(location)))
     }
 
+    /// Returns the IDs of all keys of this cluster. A ciphertext starts with the ID of its key.
+    ///
+    /// # Errors
+    /// Fails without a quorum, or if a key is damaged.
+    pub async fn key_ids(&self) -> Result<Vec<uuid::Uuid>, SecretError> {
+        Ok(self.ring(&self.settings_store.latest().await?)?.ids())
+    }
+
     pub(crate) fn ring(&self, settings: &crate::settings_store::Settings) -> Result<KeyRing, SecretError> {
         KeyRing::load(settings, &self.cluster_key)
     }

@@ -311,7 +311,9 @@ impl From<SnapshotError> for Error {
             SnapshotError::Store(error) => error.into(),
             SnapshotError::Files(error) => error.into(),
             SnapshotError::Secret(error) => error.into(),
-            SnapshotError::System { .. } | SnapshotError::Task(_) => Self::internal(error.to_string()),
+            SnapshotError::System { .. } | SnapshotError::Task(_) | SnapshotError::Consensus(_) => {
+                Self::internal(error.to_string())
+            }
             SnapshotError::Archive(_) | SnapshotError::ConcurrentDeletion(_) | SnapshotError::Cancelled => {
                 rejected(error.to_string())
             }

@@ -30,6 +30,9 @@ pub(crate) struct Metadata {
     /// The finalized cluster version. Releases 1 to 3 have none.
     #[serde(default)]
     pub(crate) cluster_version: Option<u32>,
+    /// The ID of the cluster that has created the snapshot. Releases 1 to 6 have none.
+    #[serde(default)]
+    pub(crate) cluster_id: Option<String>,
     pub(crate) tables: Vec<Table>,
 }
 
@@ -41,7 +44,11 @@ pub(crate) struct Table {
 }
 
 impl Metadata {
-    pub(crate) fn new(database: &conclave_store::DumpReader, tables: &[TableSchema]) -> Self {
+    pub(crate) fn new(
+        database: &conclave_store::DumpReader,
+        tables: &[TableSchema],
+        cluster_id: Option<String>,
+    ) -> Self {
         let table = |shape: &TableSchema| Table {
             name: shape.name.clone(),
             columns: shape.columns.clone(),
@@ -50,12 +57,19 @@ impl Metadata {
             conclave_snapshot: FORMAT_VERSION,
             schema: database.schema(),
             cluster_version: Some(database.cluster_version()),
+            cluster_id,
             tables: tables.iter().map(table).collect(),
         }
     }
 
+    /// Reads the metadata of an unpacked snapshot. This function blocks.
+    pub(crate) fn read(unpacked: &Path) -> Result<Self, SnapshotError> {
+        let path = unpacked.join(METADATA_FILE);
+        Self::parse(&std::fs::read(&path).map_err(SnapshotError::system("read", &path))?)
+    }
+
     /// Parses the metadata and checks that this manager can read the snapshot's format.
-    pub(crate) fn parse(text: &[u8]) -> Result<Self, SnapshotError> {
+    fn parse(text: &[u8]) -> Result<Self, SnapshotError> {
         let invalid = |reason: String| SnapshotError::Archive(reason);
         let value: serde_json::Value = serde_json::from_slice(text)
             .map_err(|error| invalid(format!("the snapshot is damaged: its {METADATA_FILE}: {error}")))?;
@@ -184,6 +198,7 @@ mod tests {
             conclave_snapshot: FORMAT_VERSION,
             schema: 26,
             cluster_version: None,
+            cluster_id: None,
             tables: vec![Table {
                 name: "tenants".into(),
                 columns: vec!["name".into()],

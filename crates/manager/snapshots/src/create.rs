@@ -129,7 +129,9 @@ impl Inner {
             unchecked_bytes: 0,
         };
         let tables = database.tables().await?;
-        let metadata = serde_json::to_vec_pretty(&Metadata::new(&database, &tables)).unwrap_or_default();
+        let state = self.state_log.state().borrow().clone();
+        let cluster_id = state.facts().map(|facts| facts.cluster_id.clone());
+        let metadata = serde_json::to_vec_pretty(&Metadata::new(&database, &tables, cluster_id)).unwrap_or_default();
         output.writer.file(METADATA_FILE, FILE_MODE, false)?;
         output.write(&metadata)?;
         for table in &tables {

@@ -21,6 +21,9 @@ pub enum SnapshotError {
     /// A database error.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The cluster state cannot be read or changed.
+    #[error(transparent)]
+    Consensus(#[from] conclave_consensus::ConsensusError),
     /// Secrets cannot be encrypted.
     #[error(transparent)]
     Secret(#[from] conclave_secrets::SecretError),
@@ -48,7 +51,7 @@ impl SnapshotError {
     /// Returns whether the error is transient, so that a retry may succeed and is safe.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
-            Self::ConcurrentDeletion(_) => true,
+            Self::ConcurrentDeletion(_) | Self::Consensus(_) => true,
             Self::Store(error) => error.is_unavailable() || matches!(error, StoreError::UnknownOutcome),
             Self::Files(error) => !matches!(
                 error,

@@ -11,6 +11,7 @@ mod archive;
 mod cloudify;
 mod create;
 mod error;
+mod hold;
 mod paths;
 mod restore;
 mod snapshots;

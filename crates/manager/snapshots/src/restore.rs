@@ -16,7 +16,7 @@ use futures::{StreamExt, TryStreamExt};
 use tokio::io::AsyncWriteExt;
 use tokio_util::io::ReaderStream;
 
-use crate::archive::{self, DATABASE_DIR, ENTRIES_FILE, FILES_DIR, METADATA_FILE, Metadata};
+use crate::archive::{self, DATABASE_DIR, ENTRIES_FILE, FILES_DIR, Metadata};
 use crate::snapshots::Inner;
 use crate::{SnapshotError, cloudify, paths};
 
@@ -58,9 +58,12 @@ impl Inner {
                 .await;
         }
         let details = FileDetails::read(&unpacked)?;
+        let metadata = Metadata::read(&unpacked)?;
+        let origin = metadata.cluster_id.clone();
         if !is_loaded {
-            self.load_database(job, &unpacked).await?;
+            self.load_database(job, metadata, &unpacked).await?;
         }
+        self.hold_if_foreign(job, origin.as_deref()).await?;
         self.restore_files(job, &unpacked.join(FILES_DIR), details).await
     }
 
@@ -118,10 +121,7 @@ impl Inner {
         Ok(target_dir)
     }
 
-    async fn load_database(&self, job: &SnapshotJob, unpacked: &Path) -> Result<(), SnapshotError> {
-        let metadata = unpacked.join(METADATA_FILE);
-        let text = std::fs::read(&metadata).map_err(SnapshotError::system("read", &metadata))?;
-        let metadata = Metadata::parse(&text)?;
+    async fn load_database(&self, job: &SnapshotJob, metadata: Metadata, unpacked: &Path) -> Result<(), SnapshotError> {
         let mut tables = Vec::new();
         for table in metadata.tables {
             let path = unpacked.join(DATABASE_DIR).join(&table.name);
@@ -138,7 +138,13 @@ impl Inner {
             Some(..=conclave_types::CLUSTER_VERSION) => self.store.dump_downgrade(metadata.schema, tables).await?,
             _ => (metadata.schema, tables),
         };
-        Ok(self.store.database_restore(job, schema, tables).await?)
+        let is_forced = job.parameters["force"] == true;
+        let known_keys = match is_forced {
+            true => None,
+            false => Some(self.secrets.key_ids().await?),
+        };
+        let restored = self.store.database_restore(job, schema, tables, known_keys.as_deref());
+        Ok(restored.await?)
     }
 
     /// Replaces the resource files with those of the snapshot. This is idempotent.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_consensus::SharedStateLog;
 use conclave_filesync::{FileReader, FileSync, FileSyncError};
 use conclave_model::SnapshotId;
 use conclave_runtime::{Tasks, compute};
@@ -30,6 +31,8 @@ pub struct SnapshotOptions {
     pub tree: conclave_workdirs::ResourceTree,
     /// The secrets service, which checks whether restored secrets can be decrypted.
     pub secrets: Secrets,
+    /// The cluster state, which has the cluster's ID and its hold.
+    pub state_log: SharedStateLog,
     /// The directory in which archives are built and unpacked.
     pub work_dir: PathBuf,
     /// Names of the live managers, including this one.
@@ -74,6 +77,7 @@ pub(crate) struct Inner {
     pub(crate) files: FileSync,
     pub(crate) tree: conclave_workdirs::ResourceTree,
     pub(crate) secrets: Secrets,
+    pub(crate) state_log: SharedStateLog,
     pub(crate) work_dir: PathBuf,
     pub(crate) live: watch::Receiver<Vec<String>>,
     /// Wakes the worker when a job has been created.
@@ -90,6 +94,7 @@ impl Snapshots {
                 files: options.files,
                 tree: options.tree,
                 secrets: options.secrets,
+                state_log: options.state_log,
                 work_dir: options.work_dir,
                 live: options.live,
                 job_created: Notify::new(),

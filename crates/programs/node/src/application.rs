@@ -73,6 +73,7 @@ pub(crate) enum WorkerStart<'a> {
 
 /// The components that run workflows and collect the metrics of hosts.
 pub(crate) struct Application {
+    state_log: SharedStateLog,
     live_managers: watch::Receiver<Vec<String>>,
     agent_manager: Arc<AgentManager>,
     environments: PluginEnvironments,
@@ -152,6 +153,7 @@ impl Application {
         let executor = Executor::start(executor_options, inherited, tasks);
         let metrics = start_metrics(inputs, &cluster, &executor, &workdirs);
         Ok(Self {
+            state_log: cluster.state_log,
             live_managers: cluster.live_managers,
             agent_manager,
             environments,
@@ -312,6 +314,7 @@ fn start_snapshots(inputs: &ApplicationInputs<'_>, application: &Application, wo
         store: inputs.store.clone(),
         files: inputs.files.clone(),
         secrets: inputs.secrets.clone(),
+        state_log: Arc::clone(&application.state_log),
         work_dir,
         live: application.live_managers.clone(),
     };

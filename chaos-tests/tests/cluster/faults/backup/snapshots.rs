@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use conclave_chaos_tests::resources::resources_dir;
-use conclave_chaos_tests::{Cfy, TestCluster, call, install, upload, wait_for};
+use conclave_chaos_tests::{Api, Cfy, Scripted, TestCluster, call, install, upload, wait_for};
 use conclave_localcluster::{Admin, RestClient};
 use conclave_testkit::{Capability, require};
 use serde_json::{Value, json};
@@ -115,6 +115,10 @@ async fn populate(test: &TestCluster, cfy: &Cfy) {
         let execution = install(&client, "bed", "bed1").await.unwrap();
         wait_for_success(&client, &execution).await;
     }
+    let schedule = json!({"workflow_id": "start", "since": "2100-01-01", "recurrence": "1 day"});
+    test.api(1)
+        .send("PUT /execution-schedules/daily?deployment_id=bed1", schedule)
+        .await;
 }
 
 fn read_file(path: &Path) -> Vec<u8> {
@@ -181,6 +185,11 @@ async fn snapshot_restores_all_resources() {
     wait_for_restore(&test.client(1)).await;
     assert_same(&listings(&test.client(2)).await, &expected);
     check_restored_resources_work(&test.client(3), &two).await;
+    assert_eq!(
+        test.status(1).await.unwrap()["held"],
+        false,
+        "the snapshot is the cluster's own"
+    );
 
     // The restoring node is killed, together with the database primary. Another node resumes the restore.
     let killed = test.leader(1).await.unwrap();
@@ -244,14 +253,29 @@ async fn check_restored_resources_work(client: &RestClient, cfy: &Cfy) {
 
 /// Restores the snapshot on a cluster with different keys and a different administrator.
 async fn restore_on_another_cluster(archive: &Path, secrets: &Path, login: &Admin, expected: &BTreeMap<String, Value>) {
-    let test = TestCluster::standalone().await;
+    let test = TestCluster::minimal(1).await;
     let cfy = Cfy::admin(&test, "newcomer", 1);
     let path_string = |path: &Path| path.to_str().unwrap().to_owned();
     cfy.assert_output(
         &["snapshots", "upload", &path_string(archive), "-s", "moved"],
         &["moved"],
     );
-    cfy.assert_output(&["snapshots", "restore", "moved"], &["Started workflow execution"]);
+    let api = test.api(1);
+    let refused = api.send("POST /snapshots/moved/restore", json!({})).await;
+    let refused = api.finish(&refused["id"]).await;
+    assert!(
+        refused["error"].to_string().contains("cannot decrypt 1 secret values"),
+        "{refused}"
+    );
+    assert!(api.list("/blueprints").await.is_empty());
+    assert_eq!(test.status(1).await.unwrap()["held"], false);
+    api.send("PUT /secrets/own", json!({"value": "the only copy"})).await;
+    cfy.assert_fails(&["snapshots", "restore", "moved"], "non-empty manager is not permitted");
+
+    cfy.assert_output(
+        &["snapshots", "restore", "moved", "--force"],
+        &["Started workflow execution"],
+    );
     wait_for_restore(&test.client(1)).await;
     let node = test.cluster.node(1);
     let client = RestClient::new(&node.rest, &node.status, &test.cluster.ca_file(), login).unwrap();
@@ -274,6 +298,24 @@ async fn restore_on_another_cluster(archive: &Path, secrets: &Path, login: &Admi
     ];
     cfy.assert_output(&import, &["Secrets imported"]);
     cfy.assert_output(&["secrets", "get", "phrase"], &["open sesame"]);
+    check_hold_of_foreign_work(&test, &Api(client)).await;
+}
+
+/// The other cluster's schedule waits for a release, although it is due and users can work.
+async fn check_hold_of_foreign_work(test: &TestCluster, api: &Api) {
+    test.wait_for_cause(1, "restore_held").await;
+    assert!(test.is_ready(1).await);
+    let held = super::run(test, 1, &["backup", "hold", "list"]);
+    assert_eq!(held["schedules"][0]["id"], "daily", "{held}");
+    let due = json!({"since": "2026-01-01", "recurrence": "1 second"});
+    api.send("PATCH /execution-schedules/daily?deployment_id=bed1", due)
+        .await;
+    Scripted::create(&api.0, "explicit").await.run(&api.0, "sleep 3").await;
+    let scheduled = || api.list("/executions?workflow_id=start");
+    assert!(scheduled().await.is_empty());
+
+    super::run(test, 1, &["backup", "hold", "release", "--all"]);
+    wait_for("a scheduled execution", TIMEOUT, || async { scheduled().await.pop() }).await;
 }
 
 /// Blueprints are uploaded and deleted on one node while snapshots are created. Each snapshot has the files of exactly

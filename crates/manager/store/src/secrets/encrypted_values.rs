@@ -64,6 +64,18 @@ impl EncryptedValueKind {
         )
     }
 
+    pub(crate) fn table(self) -> &'static str {
+        self.columns().0
+    }
+
+    /// Returns the query for the number of values that start with none of the key IDs in `$1`.
+    pub(crate) fn count_unknown_keys_sql(self) -> String {
+        let (table, column, _) = self.columns();
+        format!(
+            "SELECT count(*) FROM {table} WHERE length({column}) > 0 AND substring({column} FROM 1 FOR 16) <> ALL($1)"
+        )
+    }
+
     /// Converts a row of [`Self::other_keys_sql`].
     pub(crate) fn value_in(self, row: &tokio_postgres::Row) -> EncryptedValue {
         let location = EncryptedValueLocation {

@@ -214,19 +214,20 @@ impl Store {
             _ => {}
         }
         let sql = format!(
-            "SELECT EXISTS (SELECT FROM blueprints),
+            "SELECT EXISTS (SELECT FROM blueprints) OR EXISTS (SELECT FROM secrets)
+                    OR EXISTS (SELECT FROM secrets_providers),
                 (SELECT string_agg(e.id::text || ' (' || e.workflow_id || ')', ', ')
                 FROM executions e WHERE {IS_ACTIVE})"
         );
         let state = transaction.read_one(&sql, &[]).await?;
-        let has_blueprints: bool = state.get(0);
+        let has_data: bool = state.get(0);
         let active: Option<String> = state.get(1);
         if let Some(active) = active {
             return Err(StoreError::Illegal(format!(
                 "A snapshot cannot be restored while executions are running. Wait for these or cancel them: {active}"
             )));
         }
-        if has_blueprints && !force {
+        if has_data && !force {
             return Err(StoreError::Illegal(
                 "Snapshot restoration on a non-empty manager is not permitted. Pass the --force flag to force the \
                  restore and delete existing data from the manager"
@@ -295,6 +296,12 @@ impl Store {
         let sql = "SELECT coalesce(bool_or(is_loaded), false) FROM restoration WHERE execution_id = $1";
         let row = client.read_one(sql, &[&job.execution.0]).await?;
         Ok(row.get(0))
+    }
+
+    /// Returns whether the job's snapshot was created by this cluster, and not uploaded.
+    pub async fn snapshot_was_created_here(&self, job: &SnapshotJob) -> Result<bool, StoreError> {
+        let sql = "SELECT EXISTS (SELECT FROM snapshots WHERE id = $1 AND status = 'created')";
+        Ok(self.client().await?.read_one(sql, &[&job.snapshot]).await?.get(0))
     }
 
     /// Ends a snapshot job and, after a restore, reopens the manager to other work.

@@ -10,11 +10,12 @@ use futures::stream::BoxStream;
 use futures::{SinkExt, StreamExt};
 use serde_json::Value;
 use tokio_postgres::error::SqlState;
+use uuid::Uuid;
 
 use crate::connection::Transaction;
 use crate::executions::execution_states::INACTIVE;
 use crate::snapshots::dump::{TableSchema, existing_tables, is_declared, schema_version, tables};
-use crate::{SnapshotJob, Store, StoreError};
+use crate::{EncryptedValueKind, SnapshotJob, Store, StoreError};
 
 /// The rows of a table, in the format of [`crate::DumpReader::rows`].
 pub struct TableRows {
@@ -48,7 +49,7 @@ const DELETE_SNAPSHOT_EXECUTIONS: &str = concat!(
 
 impl Store {
     /// Replaces the database contents with a dump that was made at schema version `schema`. The execution of `job` and
-    /// the cluster-specific tables are kept.
+    /// the cluster-specific tables are kept. If `known_keys` is given, every encrypted value must have one of them.
     ///
     /// # Errors
     /// [`StoreError::Illegal`] if the dump is incompatible or executions are running; [`StoreError::Fenced`] if another
@@ -59,6 +60,7 @@ impl Store {
         job: &SnapshotJob,
         schema: i32,
         dump: Vec<TableRows>,
+        known_keys: Option<&[Uuid]>,
     ) -> Result<(), StoreError> {
         let mut client = self.writer(job).await?;
         let own_schema = schema_version(&client).await?;
@@ -90,6 +92,9 @@ impl Store {
             return Err(StoreError::Illegal(format!(
                 "the snapshot has a table {name:?}, which this manager does not know"
             )));
+        }
+        if let Some(known_keys) = known_keys {
+            reject_unknown_keys(&transaction, &table_schemas, known_keys).await?;
         }
         finish(&transaction, job, before).await?;
         transaction.commit().await
@@ -231,6 +236,32 @@ async fn copy_rows_in(transaction: &Transaction<'_>, table: &TableSchema, rows: 
         Ok(_rows) => Ok(()),
         Err(error) => Err(unfit(transaction, table, error).await),
     }
+}
+
+/// Fails if one of the restored tables has a value that is encrypted with none of `known_keys`.
+async fn reject_unknown_keys(
+    transaction: &Transaction<'_>,
+    restored_tables: &[TableSchema],
+    known_keys: &[Uuid],
+) -> Result<(), StoreError> {
+    let key_ids: Vec<&[u8]> = known_keys.iter().map(|id| id.as_bytes().as_slice()).collect();
+    let mut count: i64 = 0;
+    for kind in EncryptedValueKind::ALL {
+        if restored_tables.iter().any(|table| table.name == kind.table()) {
+            let row = transaction
+                .read_one(&kind.count_unknown_keys_sql(), &[&key_ids])
+                .await?;
+            count += row.get::<_, i64>(0);
+        }
+    }
+    if count == 0 {
+        return Ok(());
+    }
+    Err(StoreError::Illegal(format!(
+        "this cluster cannot decrypt {count} secret values in the snapshot, because another cluster has encrypted \
+         them. Nothing was restored. To restore everything else, pass --force, and then import the secrets with \
+         `cfy secrets import`"
+    )))
 }
 
 /// Classifies a `COPY` error. Rows that the table rejects are reported as a damaged snapshot.

@@ -108,7 +108,7 @@ async fn replace(store: &Store, job: &SnapshotJob, (schema, tables): Dump) -> Re
         rows: stream::iter([Ok(rows.into())]).boxed(),
     };
     store
-        .database_restore(job, schema, tables.into_iter().map(rows).collect())
+        .database_restore(job, schema, tables.into_iter().map(rows).collect(), None)
         .await
 }
 
