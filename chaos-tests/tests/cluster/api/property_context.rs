@@ -1,13 +1,13 @@
 //! A node's property is evaluated in the same context as the input of an operation.
 
-use conclave_chaos_tests::TestCluster;
+use conclave_chaos_tests::{Api, TestCluster};
 use serde_json::json;
 
 const BLUEPRINT: &str = "
 node_types:
   App: {derived_from: cloudify.nodes.Root, properties: {ids: {}}}
 node_templates:
-  host: {type: cloudify.nodes.Root}
+  host: {type: App, properties: {ids: {get_attribute: [SELF, node_instance_id]}}}
   peer: {type: cloudify.nodes.Root, relationships: [{type: cloudify.relationships.contained_in, target: host}]}
   app:
     type: App
@@ -17,6 +17,7 @@ node_templates:
         own: {get_attribute: [SELF, node_instance_id]}
         named: {get_attribute: [app, node_instance_id]}
         peer: {get_attribute: [peer, node_instance_id]}
+        of_host: {get_property: [host, ids]}
         all: {get_attributes_list: [SELF, node_instance_id]}
     relationships:
       - {type: cloudify.relationships.contained_in, target: host}
@@ -47,10 +48,18 @@ async fn properties_resolve_scaled_instances_like_inputs() {
     let test = TestCluster::shared().await;
     let api = test.api(1);
     let files = [("create.py", CREATE), ("establish.sh", ESTABLISH)];
-    api.deploy("shop", BLUEPRINT, &files).await;
-    api.run("shop", "install", json!({})).await;
-    api.run("shop", "scale", json!({"scalable_entity_name": "tier"})).await;
-    let apps = api.instances("shop", "app").await;
+    api.upload("shop", BLUEPRINT, &files).await;
+    for (id, runtime_only) in [("early", false), ("late", true)] {
+        let body = json!({"blueprint_id": "shop", "runtime_only_evaluation": runtime_only});
+        api.send(&format!("PUT /deployments/{id}"), body).await;
+        check_scaled_instances(&api, id).await;
+    }
+}
+
+async fn check_scaled_instances(api: &Api, id: &str) {
+    api.run(id, "install", json!({})).await;
+    api.run(id, "scale", json!({"scalable_entity_name": "tier"})).await;
+    let apps = api.instances(id, "app").await;
     assert_eq!(apps.len(), 2);
     for app in apps {
         let seen = &app["runtime_properties"];
@@ -60,6 +69,7 @@ async fn properties_resolve_scaled_instances_like_inputs() {
         assert_eq!(seen["property"]["own"], app["id"]);
         assert_eq!(seen["property"]["host"], host["target_id"]);
         assert!(seen["property"]["all"].as_array().unwrap().contains(&app["id"]));
+        assert_eq!(seen["property"]["of_host"], host["target_id"]);
         assert_eq!(seen["linked"], host["target_id"]);
     }
 }
@@ -84,7 +94,7 @@ node_templates:
           implementation: "#!/bin/sh\nctx instance runtime-properties created \"$seen\""
           executor: central_deployment_agent
           max_retries: 0
-          inputs: {seen: {concat: [{get_property: [SELF, name]}, ' ', {get_attribute: [db, name]}]}}
+          inputs: {seen: {concat: [{get_property: [SELF, name]}, ' ', {get_attribute: [db, name]}, ' ', {get_property: [db, id]}]}}
     relationships:
       - type: cloudify.relationships.connected_to
         target: db
@@ -94,9 +104,9 @@ node_templates:
               implementation: "#!/bin/sh\nctx source instance runtime-properties linked \"$seen\""
               executor: central_deployment_agent
               max_retries: 0
-              inputs: {seen: {concat: [{get_property: [TARGET, name]}, ' ', {get_attribute: [TARGET, id]}]}}
+              inputs: {seen: {concat: [{get_property: [TARGET, name]}, ' ', {get_attribute: [TARGET, id]}, ' ', {get_property: [TARGET, id]}]}}
 outputs:
-  seen: {value: [{get_property: [db, name]}, {get_attribute: [app, name]}, {get_attributes_list: [db, id]}]}
+  seen: {value: [{get_property: [db, name]}, {get_attribute: [app, name]}, {get_attributes_list: [db, id]}, {get_property: [db, id]}]}
 "##;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -110,9 +120,10 @@ async fn self_in_a_property_is_the_owner_of_that_property_for_every_reader() {
         api.run(id, "install", json!({})).await;
         let db = api.instances(id, "db").await.remove(0)["id"].take();
         let seen = api.instances(id, "app").await.remove(0)["runtime_properties"].take();
-        assert_eq!(seen["created"], "second first", "{id}");
-        assert_eq!(seen["linked"], format!("first {}", db.as_str().unwrap()), "{id}");
+        let db = db.as_str().unwrap();
+        assert_eq!(seen["created"], format!("second first {db}"), "{id}");
+        assert_eq!(seen["linked"], format!("first {db} {db}"), "{id}");
         let outputs = api.get(&format!("/deployments/{id}/outputs")).await;
-        assert_eq!(outputs["outputs"]["seen"], json!(["first", "second", [db]]), "{id}");
+        assert_eq!(outputs["outputs"]["seen"], json!(["first", "second", [db], db]), "{id}");
     }
 }

@@ -214,6 +214,16 @@ impl Engine for PlanEvaluator<'_> {
             } => Ok(to_result(Some(self.input(name, path, return_type, site)?))),
             Arguments::Entity { node, path } => {
                 let (value, context) = self.property(node, path, site)?;
+                let reads_own_node = match (*site.context, context) {
+                    (PlanContext::Node { node: reader, .. }, PlanContext::Node { node: owner, .. }) => {
+                        node.as_str() == Some("SELF") || reader == owner && site.in_place
+                    }
+                    _ => false,
+                };
+                if reads_own_node {
+                    return Ok(CallResult::Value(value, context));
+                }
+                let value = property::with_owner(&value, node).unwrap_or(value);
                 Ok(CallResult::Value(value, context))
             }
             Arguments::Items(items) if call.name == FunctionName::Concat => Ok(to_result(compute::concat(items)?)),
@@ -238,14 +248,20 @@ impl Engine for PlanEvaluator<'_> {
                 }
             }
             Ok(Arguments::Entity { node, path }) => {
-                let node = match (node.as_str(), *context) {
+                let owner = match (node.as_str(), *context) {
                     (Some("SELF"), PlanContext::Node { node, .. }) => Some(node),
                     (Some("SOURCE"), PlanContext::Relationship { source, .. }) => Some(source),
                     (Some("TARGET"), PlanContext::Relationship { target, .. }) => target,
                     (Some(name), _) => self.node(name),
                     (None, _) => None,
                 };
-                if let Some(properties) = node.and_then(|node| self.properties.get_mut(node)) {
+                let Some(properties) = owner.and_then(|owner| self.properties.get_mut(owner)) else {
+                    return;
+                };
+                // The reader's copy has another name in place of `SELF`, which the owner must keep.
+                let stored = property::lookup(properties, path, &mut |_| Ok(None));
+                let has_self = matches!(&stored, Ok(Ok(stored)) if property::with_owner(stored, node).is_some());
+                if node.as_str() == Some("SELF") || !has_self {
                     replace_entry(properties, path, value);
                 }
             }

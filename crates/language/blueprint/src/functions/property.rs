@@ -1,6 +1,6 @@
 //! Path lookups in properties and attributes.
 
-use super::call::is_call;
+use super::call::{FunctionName, call, is_call};
 use super::python;
 use super::value_path::{LookupError, ValuePath, get_child};
 use crate::{BlueprintError, ErrorClass, Map, Value};
@@ -27,6 +27,40 @@ pub(crate) fn lookup(
         current = evaluate(&next)?.unwrap_or(next);
     }
     Ok(Ok(current))
+}
+
+/// Returns a node's property with `owner` in place of `SELF`, so that it keeps its meaning where another node reads it.
+/// Returns `None` if no call in it names `SELF`.
+pub(crate) fn with_owner(value: &Value, owner: &Value) -> Option<Value> {
+    let mut changed = None;
+    for (index, item) in value.as_list().into_iter().flatten().enumerate() {
+        if let Some(item) = with_owner(item, owner) {
+            changed.get_or_insert_with(|| value.clone()).as_list_mut()?[index] = item;
+        }
+    }
+    for (key, entry) in value.as_map().into_iter().flat_map(Map::iter) {
+        if let Some(entry) = with_owner(entry, owner) {
+            let map = changed.get_or_insert_with(|| value.clone()).as_map_mut()?;
+            map.insert(key.clone(), entry);
+        }
+    }
+    if let Some(function) = function_of_self(value) {
+        let call = changed.get_or_insert_with(|| value.clone()).as_map_mut()?;
+        call.get_mut(function.as_str())?.as_list_mut()?[0] = owner.clone();
+    }
+    changed
+}
+
+/// Returns the function of a call that reads a property or an attribute of `SELF`.
+fn function_of_self(value: &Value) -> Option<FunctionName> {
+    use FunctionName::{GetAttribute, GetAttributesDict, GetAttributesList, GetProperty};
+    let call = call(value)?;
+    let takes_node = matches!(
+        call.name,
+        GetProperty | GetAttribute | GetAttributesList | GetAttributesDict
+    );
+    let node = call.argument.as_list()?.first()?.as_str()?;
+    (takes_node && node == "SELF").then_some(call.name)
 }
 
 /// Returns the error for a property path that cannot be resolved.

@@ -209,11 +209,14 @@ impl<'s> RuntimeEvaluator<'s> {
             }
             other => {
                 let node = self.storage.node(other)?;
-                let context = RuntimeContext::Entity {
-                    id: node.id.clone(),
-                    name: Some(node.id.clone()),
-                    properties: node.properties.clone(),
-                    hint: None,
+                let context = match self.selected_owner(other, &node.properties, path, site)? {
+                    Some(instance) => site.context.with_self(&instance.id, &node.id),
+                    None => RuntimeContext::Entity {
+                        id: node.id.clone(),
+                        name: Some(node.id.clone()),
+                        properties: node.properties.clone(),
+                        hint: None,
+                    },
                 };
                 (node.id.clone(), node.properties.clone(), context)
             }
@@ -224,6 +227,29 @@ impl<'s> RuntimeEvaluator<'s> {
                 property::lookup_failure("get_property", &node, path, &lookup_error, site.location)
             })?;
         Ok((value, context))
+    }
+
+    /// Returns the instance of a node that the reader of its property selects, if the property has calls. Without such
+    /// an instance, only the calls that need one fail.
+    fn selected_owner(
+        &self,
+        node: &str,
+        properties: &Map,
+        path: &[Value],
+        site: &RuntimeSite<'_>,
+    ) -> Result<Option<Arc<StoredInstance>>, BlueprintError> {
+        let RuntimeContext::Request { keywords, .. } = site.context else {
+            return Ok(None);
+        };
+        let has_reader = keywords.self_id.is_some() || keywords.source_id.is_some();
+        let property = path.first().and_then(|name| properties.get(name.as_str()?));
+        if !has_reader || !property.is_some_and(super::contains_calls) {
+            return Ok(None);
+        }
+        match self.resolve_instance(node, path, site) {
+            Err(error) if error.class == ErrorClass::FunctionEvaluation => Ok(None),
+            resolved => resolved.map(Some),
+        }
     }
 
     fn attribute(
