@@ -8,6 +8,7 @@ use super::component_changes::{component, request_update, summary, update};
 /// The `create` of `web` fails in the region `broken`. The `update` of `db` fails in the region `refused`.
 const CHILD: &str = r##"
 inputs: {region: {}}
+capabilities: {region: {value: {get_input: region}}}
 node_templates:
   db:
     type: cloudify.nodes.Root
@@ -84,4 +85,24 @@ async fn the_child_of_a_failed_install_is_replaced_only_with_consent() {
     update(&api, "shop", json!({"inputs": inputs, "reinstall_list": ["part"]})).await;
     assert_eq!(api.column("/deployments?_sort=id", "id").await, ["other", "shop"]);
     assert_eq!(state_and_region(&api, "other", "web").await, json!(["started", "west"]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_renews_the_capabilities_that_an_unfinished_component_has_copied() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    let deployment = "id: child, inputs: {region: {get_input: region}}";
+    let node = component("part", "id: child, external_resource: true", deployment);
+    let failing =
+        json!({"implementation": "#!/bin/sh\nexit 1", "executor": "central_deployment_agent", "max_retries": 0});
+    let interfaces = json!({"cloudify.interfaces.lifecycle": {"poststart": failing}});
+    let parent =
+        format!("inputs: {{region: {{default: east}}}}\nnode_templates:\n{node}    interfaces: {interfaces}\n");
+    api.upload("child", CHILD, &[]).await;
+    api.deploy("shop", &parent, &[]).await;
+    api.run_failing("shop", "install", json!({}), "poststart").await;
+
+    update(&api, "shop", json!({"inputs": {"region": "west"}})).await;
+    let part = api.instances("shop", "part").await.remove(0);
+    assert_eq!(part["runtime_properties"]["capabilities"], json!({"region": "west"}));
 }

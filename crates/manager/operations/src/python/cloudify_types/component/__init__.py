@@ -187,7 +187,8 @@ def _update(component: Component) -> None:
         manager.client.deployments.update_labels(component.id, component.wanted_labels(child))
     component.record_declared({})
     _secrets.delete_undeclared(manager, component.secrets)
-    if is_started:
+    # A resumed install does not repeat the operation that has copied them.
+    if is_started or "capabilities" in ctx.instance.runtime_properties:
         manager.copy_capabilities(component.id, ctx.instance)
 
 
