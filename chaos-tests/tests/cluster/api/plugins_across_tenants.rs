@@ -90,4 +90,9 @@ async fn a_plugins_update_reaches_or_names_the_deployments_of_other_tenants() {
     );
     api.send(&format!("DELETE {}", plugin_path("1.0.0").await), json!({}))
         .await;
+
+    // The earlier rounds have repeated the update of this deployment while its blueprint had the first version.
+    upload("1.0.2", "global");
+    assert_eq!(update(json!({})).await["status"], "terminated");
+    assert_eq!(version(&api).await, "1.0.2");
 }

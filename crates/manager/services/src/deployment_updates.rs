@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 
 use conclave_auth::Permission;
-use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::deployment::evaluate_settings;
+use conclave_blueprint::{Plan, Value as PlanValue};
 use conclave_executor::{ExecutionGroupRequest, Executor, UpdateDeploymentRequest, UpdatePlan};
 use conclave_model::stored::{self, PlanMetadata};
 use conclave_model::{
@@ -260,7 +260,13 @@ impl Session {
 
     /// Returns the labels and settings that a deployment's blueprint declares for its current inputs.
     async fn current_metadata(&self, tenant: &TenantName, deployment: &Deployment) -> Result<PlanMetadata> {
-        let plan = self.plan(tenant, &deployment.blueprint_id).await?;
+        let plan = match self.store.plan_ahead_of_blueprint(tenant, &deployment.id).await? {
+            Some(plan) => {
+                let parsed = conclave_runtime::compute(move || Plan::from_json(&plan)).await?;
+                parsed.map_err(|error| Error::internal(error.to_string()))?
+            }
+            None => self.plan(tenant, &deployment.blueprint_id).await?,
+        };
         let inputs = PlanValue::from(&deployment.inputs)
             .as_map()
             .cloned()

@@ -205,6 +205,24 @@ impl Store {
         Ok(row.ok_or_else(|| StoreError::not_found("PluginsUpdate", id))?.get(0))
     }
 
+    /// Returns the plan that a deployment follows instead of its blueprint's, because an update of plugins has reached
+    /// the deployment but not the blueprint.
+    pub async fn plan_ahead_of_blueprint(
+        &self,
+        tenant: &TenantName,
+        id: &DeploymentId,
+    ) -> Result<Option<Value>, StoreError> {
+        let sql = "SELECT p.plan FROM deployments d JOIN blueprints b ON b.row_id = d.blueprint_row_id,
+                LATERAL (SELECT u.execution_id FROM deployment_updates u JOIN executions e ON e.id = u.execution_id
+                    WHERE u.deployment_row_id = d.row_id AND u.state = 'successful'
+                    ORDER BY e.ended_at DESC LIMIT 1) latest,
+                plugins_update_parts part JOIN plugins_updates p ON p.id = part.plugins_update_id
+            WHERE d.tenant_name = $1 AND d.id = $2 AND part.deployment_row_id = d.row_id
+                AND part.execution_id = latest.execution_id AND p.plan <> b.plan";
+        let row = self.client().await?.read_opt(sql, &[&tenant, &id]).await?;
+        Ok(row.map(|row| row.get(0)))
+    }
+
     /// Returns the plugins updates that are in progress.
     pub async fn plugins_updates_active(&self) -> Result<Vec<ActivePluginsUpdate>, StoreError> {
         let client = self.client().await?;
