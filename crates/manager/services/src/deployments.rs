@@ -179,6 +179,7 @@ impl Session {
             .push(("deployment_id".to_owned(), target_ids.collect()));
         let schedules = self.matching_ids(Resource::SCHEDULES, of_targets).await?;
         self.affected.add_all(Resource::SCHEDULES, schedules);
+        self.store.dependencies_delete_among(&targets).await?;
         for target in &targets {
             let deleted = self.store.deployment_delete(target, is_forced).await;
             deleted.map_err(|error| Error::from(error).conflict_as(ErrorCode::DependentExists))?;

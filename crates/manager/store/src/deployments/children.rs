@@ -140,33 +140,43 @@ impl Store {
     /// sibling, or a descendant of one, uses it or one of its descendants. Children that all wait for each other begin
     /// together, and the admission decides about each deployment.
     ///
+    /// The child of a component is left to that component, which is uninstalled after the nodes that depend on it. It
+    /// is included only if it uses one of the other children.
+    ///
     /// # Errors
     /// [`StoreError::Fenced`] if another manager now owns the execution.
     pub async fn children_to_uninstall(&self, claim: &ClaimedExecution) -> Result<Vec<DeploymentId>, StoreError> {
         let client = self.client().await?;
-        let sql = "WITH root AS (
-                SELECT d.tenant_name, d.row_id, d.id FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id
+        let sql = format!(
+            "WITH root AS (
+                SELECT d.tenant_name, d.row_id, d.id FROM executions e
+                    JOIN deployments d ON d.row_id = e.deployment_row_id
                 WHERE e.id = $1 AND e.owner_epoch = $2),
-            waiting AS (
-                SELECT c.tenant_name, c.row_id, c.id FROM root JOIN deployments c
-                    ON c.tenant_name = root.tenant_name AND c.row_id <> root.row_id
-                        AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', root.id))
+            remaining AS (
+                SELECT c.tenant_name, c.row_id, c.id, EXISTS (SELECT FROM inter_deployment_dependencies i
+                    WHERE i.source_row_id = root.row_id AND i.target_id = c.id
+                        AND i.dependency_creator LIKE 'component.%' AND NOT {IS_ADOPTED}) AS is_component
+                FROM root JOIN deployments c ON c.tenant_name = root.tenant_name AND c.row_id <> root.row_id
+                    AND c.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-obj-parent', 'value', root.id))
                 WHERE NOT EXISTS (SELECT FROM executions x
                     WHERE x.execution_group_id = $1 AND x.deployment_row_id = c.row_id)),
             members AS (
-                SELECT id AS child, row_id, id FROM waiting
+                SELECT id AS child, is_component, row_id, id FROM remaining
                 UNION ALL
-                SELECT waiting.id, below.row_id, below.id
-                FROM waiting, deployments_below(waiting.tenant_name, waiting.id) below),
-            unused AS (
-                SELECT id FROM waiting
-                EXCEPT SELECT provider.child FROM members consumer
+                SELECT remaining.id, is_component, below.row_id, below.id
+                FROM remaining, deployments_below(remaining.tenant_name, remaining.id) below),
+            uses AS (
+                SELECT consumer.child AS consumer, provider.child AS provider FROM members consumer
                     JOIN inter_deployment_dependencies i ON i.source_row_id = consumer.row_id
-                    JOIN members provider ON provider.id = i.target_id AND provider.child <> consumer.child)
+                    JOIN members provider ON provider.id = i.target_id AND provider.child <> consumer.child
+                WHERE NOT (consumer.is_component AND provider.is_component)),
+            waiting AS (SELECT id FROM remaining WHERE NOT is_component UNION SELECT consumer FROM uses),
+            unused AS (SELECT id FROM waiting EXCEPT SELECT provider FROM uses)
             SELECT ARRAY(SELECT id FROM waiting WHERE id IN (SELECT id FROM unused) OR NOT EXISTS (SELECT FROM unused)
                 ORDER BY id)
-            FROM root";
-        let row = client.read_opt(sql, &[&claim.id.0, &claim.owner_epoch]).await?;
+            FROM root"
+        );
+        let row = client.read_opt(&sql, &[&claim.id.0, &claim.owner_epoch]).await?;
         let row = row.ok_or(StoreError::Fenced(claim.id))?;
         Ok(row.get(0))
     }

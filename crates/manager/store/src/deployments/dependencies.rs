@@ -53,6 +53,21 @@ pub struct ComputedDependency {
 }
 
 impl Store {
+    /// Removes the dependencies among deployments that the same request deletes, so that none blocks another's deletion.
+    /// A component's dependency stays, because it shows who owns and protects the child.
+    pub async fn dependencies_delete_among(
+        &self,
+        targets: &[WritableResource<DeploymentId>],
+    ) -> Result<(), StoreError> {
+        let [first, _, ..] = targets else { return Ok(()) };
+        let ids = Vec::from_iter(targets.iter().map(WritableResource::id));
+        let sql = "DELETE FROM inter_deployment_dependencies i USING deployments s
+            WHERE s.tenant_name = $1 AND s.id = ANY($2) AND i.source_row_id = s.row_id AND i.target_id = ANY($2)
+                AND i.dependency_creator NOT LIKE 'component.%'";
+        let client = self.writer(first).await?;
+        client.write(sql, &[&first.tenant(), &ids]).await.map(drop)
+    }
+
     /// Stores the dependencies of a deployment, which may be on another manager. An execution of a target is
     /// either admitted before this call returns, or its admission sees the dependencies.
     ///

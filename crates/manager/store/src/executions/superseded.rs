@@ -78,6 +78,14 @@ fn reason_sql() -> String {
         FROM executions e, planned WHERE {continues_its_graphs} AND planned.is_unfinished AND NOT EXISTS (
             SELECT FROM node_instances i WHERE i.deployment_row_id = e.deployment_row_id AND i.id = planned.instance)
         UNION ALL
+        SELECT format('Cannot resume execution %s: a descendant that it has uninstalled has installed instances again. \
+            Start uninstall again instead', $1)
+        FROM executions x JOIN deployments child ON child.row_id = x.deployment_row_id,
+            LATERAL (SELECT child.row_id UNION SELECT row_id FROM deployments_below(child.tenant_name, child.id)) member
+        WHERE x.execution_group_id = $1 AND x.status = 'terminated' AND NOT x.is_dry_run AND EXISTS (
+            SELECT FROM node_instances i
+            WHERE i.deployment_row_id = member.row_id AND i.state NOT IN ('uninitialized', 'deleted'))
+        UNION ALL
         SELECT format('Cannot resume execution %s: the later update %s has added instances that it would not \
             install. Start install again instead', e.id, u.id)
         FROM executions e JOIN deployment_updates u USING (deployment_row_id) JOIN executions x ON x.id = u.execution_id
