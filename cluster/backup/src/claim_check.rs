@@ -10,7 +10,7 @@ use conclave_cluster_state::settings::{BACKUP_TARGET, UNCLAIMED};
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::{Consensus, cluster_incarnation};
 use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
-use conclave_runtime::{FailureTimeout, Live, Tasks};
+use conclave_runtime::{FailureTimeout, Live, Tasks, progress};
 use conclave_status::NodeReport;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -37,7 +37,6 @@ pub fn start_claim_check(
     let job = Job::new("claim check")
         .only_while(has_quorum)
         .backoff(POLL_INTERVAL, RETRY_INTERVAL)
-        .long_rounds(TIMEOUT.get() * 2)
         .quiet();
     let (is_checked, receiver) = watch::channel(false);
     let check = ClaimCheck {
@@ -67,7 +66,7 @@ impl Work for ClaimCheck {
         }
         if self.is_superseded.is_none() {
             let state = self.consensus.linearizable().await?;
-            self.is_superseded = Some(self.has_lost_claim(&state).await);
+            self.is_superseded = Some(progress::allow(TIMEOUT.get(), self.has_lost_claim(&state)).await);
         }
         if self.is_superseded == Some(true) {
             self.consensus.propose(UNCLAIMED.put(&Unclaimed::Superseded)).await?;
