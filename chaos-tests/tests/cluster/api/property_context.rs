@@ -94,7 +94,9 @@ node_templates:
           implementation: "#!/bin/sh\nctx instance runtime-properties created \"$seen\""
           executor: central_deployment_agent
           max_retries: 0
-          inputs: {seen: {concat: [{get_property: [SELF, name]}, ' ', {get_attribute: [db, name]}, ' ', {get_property: [db, id]}]}}
+          inputs:
+            seen:
+              concat: [{get_property: [SELF, name]}, ' ', {get_attribute: [db, name]}, ' ', {get_property: [db, id]}]
     relationships:
       - type: cloudify.relationships.connected_to
         target: db
@@ -104,9 +106,19 @@ node_templates:
               implementation: "#!/bin/sh\nctx source instance runtime-properties linked \"$seen\""
               executor: central_deployment_agent
               max_retries: 0
-              inputs: {seen: {concat: [{get_property: [TARGET, name]}, ' ', {get_attribute: [TARGET, id]}, ' ', {get_property: [TARGET, id]}]}}
+              inputs:
+                seen:
+                  concat: [
+                    {get_property: [TARGET, name]}, ' ',
+                    {get_attribute: [TARGET, id]}, ' ',
+                    {get_property: [TARGET, id]}]
 outputs:
-  seen: {value: [{get_property: [db, name]}, {get_attribute: [app, name]}, {get_attributes_list: [db, id]}, {get_property: [db, id]}]}
+  seen:
+    value:
+      - {get_property: [db, name]}
+      - {get_attribute: [app, name]}
+      - {get_attributes_list: [db, id]}
+      - {get_property: [db, id]}
 "##;
 
 #[tokio::test(flavor = "multi_thread")]

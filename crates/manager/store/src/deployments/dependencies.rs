@@ -53,7 +53,7 @@ pub struct ComputedDependency {
 }
 
 impl Store {
-    /// Removes the dependencies among deployments that the same request deletes, so that none blocks another's deletion.
+    /// Removes the dependencies among deployments that one request deletes, so that none blocks another's deletion.
     /// A component's dependency stays, because it shows who owns and protects the child.
     pub async fn dependencies_delete_among(
         &self,

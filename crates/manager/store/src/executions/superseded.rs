@@ -143,8 +143,8 @@ pub(crate) async fn delete_executions(transaction: &Transaction<'_>, ids: &[Uuid
             USING (deployment_row_id)
         WHERE stopped.status IN ('failed', 'cancelled') AND stopped.created_at < deleted.last_end
         EXCEPT SELECT unnest($1)";
-    let keep_reason =
-        "INSERT INTO execution_admissions (execution_id, respects_dependents, requesters, superseded_reason)
+    let keep_reason = "INSERT INTO execution_admissions
+            (execution_id, respects_dependents, requesters, superseded_reason)
         VALUES ($1, false, '{}', $2) ON CONFLICT (execution_id) DO UPDATE SET superseded_reason = $2";
     for row in transaction.read(earlier, &[&ids]).await? {
         let id: Uuid = row.get(0);

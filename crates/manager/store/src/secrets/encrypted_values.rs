@@ -118,16 +118,6 @@ impl Store {
         Ok(rows.iter().map(|row| kind.value_in(row)).collect())
     }
 
-    /// Returns whether the database has any encrypted value.
-    pub async fn encrypted_values_exist(&self) -> Result<bool, StoreError> {
-        let exists = |kind: EncryptedValueKind| {
-            let (table, column, _) = kind.columns();
-            format!("EXISTS (SELECT FROM {table} WHERE length({column}) > 0)")
-        };
-        let sql = format!("SELECT {}", EncryptedValueKind::ALL.map(exists).join(" OR "));
-        Ok(self.client().await?.read_one(&sql, &[]).await?.get(0))
-    }
-
     /// Replaces a value with its re-encrypted form, unless it has been changed or deleted in the meantime. Returns
     /// whether it was replaced.
     pub async fn encrypted_value_replace(
