@@ -33,6 +33,10 @@ const REVIEWED_CHANGES: &[&str] = &[
     // An operator writes this file, and no release stores it. The files for version 0.6 stay valid.
     "snapshots::MigrationOptions.deactivated_users",
     "snapshots::MigrationOptions.local_users",
+    // The readers of the file and of the stored settings drop this key first, and version 0.6 has a default for it.
+    "config::BackupSection.encrypt",
+    // This is a part of a report. Version 0.6 takes its absence for `false`, and this version ignores it.
+    "status::SecretsDetails.key_without_backup",
 ];
 
 #[test]
