@@ -139,7 +139,8 @@ pub(super) async fn superseded_reason(
 /// Deletes ended executions. A stopped execution that remains, and that one of them has superseded, stays superseded.
 pub(crate) async fn delete_executions(transaction: &Transaction<'_>, ids: &[Uuid]) -> Result<(), StoreError> {
     let earlier = "SELECT id FROM executions stopped JOIN (
-                SELECT deployment_row_id, max(ended_at) AS last_end FROM executions WHERE id = ANY($1) GROUP BY 1) deleted
+                SELECT deployment_row_id, max(ended_at) AS last_end FROM executions
+                WHERE id = ANY($1) GROUP BY 1) deleted
             USING (deployment_row_id)
         WHERE stopped.status IN ('failed', 'cancelled') AND stopped.created_at < deleted.last_end
         EXCEPT SELECT unnest($1)";
