@@ -17,6 +17,7 @@ mod deletion_consent;
 mod deletion_protection;
 mod deployment_health;
 mod deployments;
+mod dry_runs;
 mod every_route;
 mod execution_commands;
 pub(crate) mod execution_groups;

@@ -28,6 +28,10 @@ fn fatal(error: impl std::fmt::Display) -> StopReason {
 impl Run {
     /// Applies an effect. This is idempotent, because an earlier owner of the execution may already have applied it.
     pub(crate) async fn effect(&mut self, program: &Program, effect: Effect) -> Result<Phase, StopReason> {
+        let only_reads = effect == Effect::FindAbandonedModification;
+        if self.claim.is_dry_run && !only_reads {
+            return self.describe_effect(program, effect).await;
+        }
         if effect == Effect::UninstallChildren {
             return self.uninstall_children().await;
         }
@@ -60,7 +64,7 @@ impl Run {
         })
     }
 
-    async fn new_modification(&self, program: &Program) -> Result<NewModification, StopReason> {
+    pub(crate) async fn new_modification(&self, program: &Program) -> Result<NewModification, StopReason> {
         let store = self.store();
         let claim = &self.claim;
         let rows = self
