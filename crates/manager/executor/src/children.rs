@@ -42,6 +42,8 @@ impl Run {
                     if next.is_empty() {
                         break GraphOutcome::Succeeded;
                     }
+                    // After a takeover, no poll has seen a cancellation yet.
+                    self.check_cancellation(false).await?;
                     self.start_children(next).await?;
                 }
             }
