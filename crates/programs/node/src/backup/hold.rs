@@ -1,7 +1,7 @@
 //! Makes the hold in the database follow the hold in the cluster state.
 //!
 //! The cluster state holds webhooks and drills also while the database is down, and the database holds executions,
-//! schedules, policies and hooks in the transactions that would start them. A restore sets both by itself.
+//! schedules, policies and hooks in the transactions that would start them. A restore sets both holds.
 
 use std::time::Duration;
 
