@@ -28,6 +28,10 @@ macro_rules! features {
 features! {
     /// API tokens that are limited to one tenant and role. Version 0.6 would reject them, and fail their executions.
     LimitedTokens since 7,
+    /// Base backups that are compressed with zstd. Version 0.6 could not restore them.
+    ZstdBackups since 7,
+    /// Long-term backups and a second backup target. Version 0.6 would delete the former, and abandon the latter.
+    ExtendedBackups since 7,
 }
 
 impl Feature {
