@@ -28,6 +28,8 @@ pub struct AgentManagerOptions {
     pub brokers: watch::Receiver<Vec<BrokerAddress>>,
     /// The nodes' addresses in each network of agents.
     pub networks: watch::Receiver<crate::AgentNetworks>,
+    /// The DNS name of the virtual IP, which is the last address of every agent.
+    pub virtual_ip_name: watch::Receiver<Option<String>>,
     /// Whether the agents belong to another cluster, of which this one is an unclaimed copy.
     pub is_copy: watch::Receiver<bool>,
     /// The managers' broker credentials.

@@ -24,10 +24,20 @@ impl AgentManager {
     /// Returns the addresses and CA certificates with which the agents of a network reach the cluster. An unknown
     /// network has no addresses.
     pub fn cluster(&self, network: Option<&str>) -> ClusterEndpoints {
-        let networks = self.options.networks.borrow();
-        let addresses = networks.get(network.unwrap_or(DEFAULT_NETWORK));
+        let name = network.unwrap_or(DEFAULT_NETWORK);
+        let addresses = self.options.networks.borrow().get(name).cloned();
+        self.cluster_at(addresses.unwrap_or_default())
+    }
+
+    /// Returns the endpoints with these addresses, followed by the name of the virtual IP. That name leads an agent to
+    /// a cluster that was restored at other addresses. It never stands alone, because a host may not reach it.
+    pub(crate) fn cluster_at(&self, mut addresses: Vec<String>) -> ClusterEndpoints {
+        let name = self.options.virtual_ip_name.borrow().clone();
+        let fallback_host = name.filter(|name| !addresses.is_empty() && !addresses.contains(name));
+        addresses.extend(fallback_host.clone());
         ClusterEndpoints {
-            rest_host: addresses.cloned().unwrap_or_default(),
+            rest_host: addresses,
+            fallback_host,
             rest_port: self.options.rest_port,
             broker_port: self.options.broker.address().port,
             authorities: self.options.access.authorities.pem().to_string(),
@@ -36,10 +46,12 @@ impl AgentManager {
 
     pub(crate) fn has_address(&self, address: &str) -> bool {
         let networks = self.options.networks.borrow();
-        networks.values().flatten().any(|own| own == address)
+        let name = self.options.virtual_ip_name.borrow();
+        networks.values().flatten().chain(&*name).any(|own| own == address)
     }
 
-    /// Returns whether the cluster has retired all addresses or all CAs that an agent has acknowledged.
+    /// Returns whether the cluster has retired all addresses or all CAs that an agent has acknowledged. The name of
+    /// the virtual IP does not count, because its DNS record may still lead elsewhere.
     pub fn is_stranded(&self, agent: &AgentRow) -> bool {
         let pem = self.options.access.authorities.signing_pem();
         let networks = self.options.networks.borrow();

@@ -43,7 +43,7 @@ impl AgentManager {
         let mut cluster = self.cluster(heartbeat.network.as_deref());
         if cluster.rest_host.is_empty() && settings.is_some() {
             // The network has been removed, but this heartbeat shows that the agent's addresses still work.
-            cluster.rest_host = agent.session.known.addresses.iter().cloned().collect();
+            cluster = self.cluster_at(agent.session.known.addresses.iter().cloned().collect());
         }
         if cluster.rest_host.is_empty() {
             cluster = self.cluster(None);

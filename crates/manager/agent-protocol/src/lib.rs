@@ -115,6 +115,9 @@ pub enum ProcessManagement {
 pub struct ClusterEndpoints {
     /// The nodes' addresses.
     pub rest_host: Vec<String>,
+    /// The entry of `rest_host` that an agent tries last. Agents before version 0.7 try it like any other entry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback_host: Option<String>,
     /// The nodes' internal REST port.
     pub rest_port: u16,
     /// The brokers' port.

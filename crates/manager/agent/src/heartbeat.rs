@@ -144,7 +144,7 @@ impl Agent {
         if let Some(settings) = response.settings {
             settings.apply_to(&mut config.settings);
         }
-        let hosts = ordered_hosts(&config, &config.cluster);
+        let hosts = ordered_hosts(&config.settings.queue, &config.cluster);
         if config.cluster != stored.config.cluster || config.settings != stored.config.settings {
             let authorities = CaBundle::new(&config.cluster.authorities)?;
             config.save()?;

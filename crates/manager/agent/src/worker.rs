@@ -131,10 +131,13 @@ pub(crate) async fn run(config: DaemonConfig) -> Result<(), AgentError> {
 }
 
 /// Returns the managers' addresses in an order that is specific to this agent, which spreads agents across the nodes.
-pub(crate) fn ordered_hosts(config: &DaemonConfig, cluster: &ClusterEndpoints) -> Vec<String> {
+/// The fallback comes last.
+pub(crate) fn ordered_hosts(queue: &str, cluster: &ClusterEndpoints) -> Vec<String> {
     let mut ordered_hosts = cluster.rest_host.clone();
-    ordered_hosts
-        .sort_by_cached_key(|host| conclave_net::sha256_hex(format!("{}{host}", config.settings.queue).as_bytes()));
+    ordered_hosts.sort_by_cached_key(|host| {
+        let is_fallback = cluster.fallback_host.as_ref() == Some(host);
+        (is_fallback, conclave_net::sha256_hex(format!("{queue}{host}").as_bytes()))
+    });
     ordered_hosts
 }
 
@@ -144,7 +147,7 @@ impl Agent {
         let cluster = &config.cluster;
         let tasks = Tasks::new("agent");
         let api = ApiAccess::new(
-            ordered_hosts(&config, cluster),
+            ordered_hosts(&settings.queue, cluster),
             cluster.rest_port,
             CaBundle::new(&cluster.authorities)?,
         );
@@ -336,5 +339,30 @@ impl Agent {
         {
             tracing::info!(%error, exchange = message.exchange, "failed to publish a message");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn agents_spread_across_the_nodes_and_try_the_fallback_last() {
+        let cluster = ClusterEndpoints {
+            rest_host: ["node1", "node2", "manager.test"].map(str::to_owned).into(),
+            fallback_host: Some("manager.test".into()),
+            rest_port: 53333,
+            broker_port: 5671,
+            authorities: String::new(),
+        };
+        let mut first_hosts = BTreeSet::new();
+        for number in 0..20 {
+            let mut hosts = ordered_hosts(&format!("agent{number}"), &cluster);
+            assert_eq!(hosts[2], "manager.test");
+            first_hosts.insert(hosts.remove(0));
+        }
+        assert_eq!(first_hosts.len(), 2);
     }
 }

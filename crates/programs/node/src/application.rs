@@ -58,6 +58,7 @@ pub(crate) struct ClusterInputs<'a> {
     pub(crate) drained_managers: watch::Receiver<Vec<String>>,
     pub(crate) brokers: watch::Receiver<Vec<BrokerAddress>>,
     pub(crate) networks: watch::Receiver<AgentNetworks>,
+    pub(crate) virtual_ip_name: watch::Receiver<Option<String>>,
     pub(crate) is_copy: watch::Receiver<bool>,
     pub(crate) may_run_work: watch::Receiver<bool>,
     /// Lists the directories that keep committed Raft entries which the cluster has lost.
@@ -181,6 +182,7 @@ fn start_agent_manager(inputs: &ApplicationInputs<'_>, cluster: &ClusterInputs<'
         broker: inputs.messaging.broker.clone(),
         brokers: cluster.brokers.clone(),
         networks: cluster.networks.clone(),
+        virtual_ip_name: cluster.virtual_ip_name.clone(),
         is_copy: cluster.is_copy.clone(),
         access: BrokerCredentials::for_managers(inputs.identity),
         rest_port: inputs.config.ports.internal,

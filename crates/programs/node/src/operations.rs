@@ -151,6 +151,7 @@ pub(crate) fn worker_options(
             .filter(|address| **address != own_address);
         ClusterEndpoints {
             rest_host: std::iter::once(&own_address).chain(others).cloned().collect(),
+            fallback_host: None,
             rest_port: ports.internal,
             broker_port: ports.broker,
             authorities: authorities.pem().to_string(),

@@ -359,6 +359,13 @@ pub(crate) fn agent_networks(consensus: &Consensus, tasks: &Tasks) -> watch::Rec
     )
 }
 
+pub(crate) fn virtual_ip_name(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<Option<String>> {
+    // The component `configuration` reports a name that cannot be decoded.
+    derive("name of the virtual IP", consensus, tasks, |state| {
+        state.virtual_ip_name().unwrap_or_default()
+    })
+}
+
 /// Returns whether the cluster is a copy that no operator has claimed.
 pub(crate) fn is_copy(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<bool> {
     derive("ownership of the cluster", consensus, tasks, ClusterState::is_copy)

@@ -15,13 +15,7 @@ pub(super) async fn check_settings(
     state: &ClusterState,
     options: &AgentArgs,
 ) -> Result<()> {
-    let old_address = before
-        .virtual_ip
-        .address
-        .filter(|old| after.virtual_ip.address != Some(*old));
-    if let Some(old) = old_address {
-        stranded_agents::before_virtual_ip_change(before, state, old, options).await?;
-    }
+    stranded_agents::before_virtual_ip_change(before, after, state, options).await?;
     for warning in losses_of_users(before, after) {
         eprintln!("warning: {warning}");
     }

@@ -2,13 +2,12 @@
 //! (docs/applications/agents.md#changes-to-the-cluster).
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use conclave_agent_manager::{AgentRoster, authority_fingerprints};
 use conclave_cluster_state::ClusterState;
-use conclave_config::NodeConfig;
+use conclave_config::{NodeConfig, SettingsCopy};
 use conclave_store::{AgentEndpoints, Store};
 
 use super::{NodeArgs, identity};
@@ -173,19 +172,33 @@ pub(super) async fn before_removal(node: &NodeArgs, name: Option<&str>, options:
     retirement.wait_for_agents(&config, options).await
 }
 
-/// Checks that no agent depends on a virtual IP that is about to be replaced or removed.
+/// Checks that no agent depends on an address or a name of the virtual IP that is about to be replaced or removed.
 pub(super) async fn before_virtual_ip_change(
-    config: &NodeConfig,
+    before: &NodeConfig,
+    after: &NodeConfig,
     state: &ClusterState,
-    old: IpAddr,
     options: &AgentArgs,
 ) -> Result<()> {
-    let retired = BTreeSet::from([old.to_string()]);
-    let addresses: BTreeSet<String> = state.agent_networks().into_values().flatten().collect();
+    let kept = virtual_ip_addresses(after);
+    let retired = &virtual_ip_addresses(before) - &kept;
+    if retired.is_empty() {
+        return Ok(());
+    }
+    let mut addresses: BTreeSet<String> = state.agent_networks().into_values().flatten().collect();
+    // Without an address, the name leads to no node.
+    if after.virtual_ip.address.is_some() {
+        addresses.extend(kept);
+    }
     let remaining = &addresses - &retired;
     Retirement::Addresses { retired, remaining }
-        .wait_for_agents(config, options)
+        .wait_for_agents(before, options)
         .await
+}
+
+fn virtual_ip_addresses(config: &NodeConfig) -> BTreeSet<String> {
+    let address = config.virtual_ip.address.as_ref().map(ToString::to_string);
+    let name = config.virtual_ip.name.as_ref().map(ToString::to_string);
+    address.into_iter().chain(name).collect()
 }
 
 /// Names the agents that know only the former addresses of the nodes in the `NAME=ADDRESS` assignments.
@@ -206,12 +219,22 @@ pub(super) fn warn_about_recovery(node: &NodeArgs) -> Result<()> {
     Ok(())
 }
 
-/// Names the agents that know no address of this node, which becomes the only member.
+/// Names the agents that know neither the name of the virtual IP nor an address of this node, which becomes the only
+/// member.
 pub(crate) fn warn_about_single_node(config: &NodeConfig, agents: Vec<AgentEndpoints>) {
     let retired = agents.iter().flat_map(|agent| agent.known.addresses.clone()).collect();
     let own_addresses = config.agents.networks.values().chain([&config.node.address]);
-    let remaining = own_addresses.map(ToString::to_string).collect();
+    let mut remaining: BTreeSet<String> = own_addresses.map(ToString::to_string).collect();
+    remaining.extend(stored_virtual_ip_name(config));
     Retirement::Addresses { retired, remaining }.warn(agents);
+}
+
+/// Reads the name from the node's copy of the settings, which a restore has replaced since `config` was loaded.
+fn stored_virtual_ip_name(config: &NodeConfig) -> Option<String> {
+    let copy = SettingsCopy::read(&config.data_dir)
+        .inspect_err(|error| eprintln!("warning: failed to read virtual_ip.name: {error}"))
+        .ok()?;
+    Some(copy.values.get("virtual_ip.name")?.as_str()?.to_owned())
 }
 
 #[cfg(test)]

@@ -74,6 +74,7 @@ pub async fn serve_standalone_api(config: &NodeConfig, program: &Path, store: St
         drained_managers: constant(Vec::new(), tasks),
         brokers: constant(Vec::new(), tasks),
         networks: constant(Default::default(), tasks),
+        virtual_ip_name: constant(None, tasks),
         is_copy: constant(false, tasks),
         may_run_work: constant(true, tasks),
         lost_entry_dirs: &Vec::new,

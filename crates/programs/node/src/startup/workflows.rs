@@ -51,6 +51,7 @@ pub(super) async fn start(
         drained_managers: view::drained_managers(consensus, services),
         brokers,
         networks: view::agent_networks(consensus, services),
+        virtual_ip_name: view::virtual_ip_name(consensus, services),
         is_copy: view::is_copy(consensus, services),
         may_run_work: view::may_run_work(consensus, storage.is_claim_checked.clone(), services),
         lost_entry_dirs: &|| consensus.lost_entry_dirs(),
