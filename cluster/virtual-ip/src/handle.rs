@@ -39,6 +39,7 @@ pub struct VirtualIp {
     /// It is set when the jobs start.
     targets: Arc<OnceLock<Arc<ProbeTargets>>>,
     is_ready: Arc<dyn Fn() -> bool + Send + Sync>,
+    is_broker_down: Arc<dyn Fn() -> bool + Send + Sync>,
     pub(crate) is_claim_checked: watch::Receiver<bool>,
 }
 
@@ -53,12 +54,13 @@ pub(crate) struct LocalStatus {
 }
 
 impl VirtualIp {
-    /// Creates the handle. `is_ready` returns whether this node can serve requests, and must not block. The node
-    /// ignores the address until `is_claim_checked` is set.
+    /// Creates the handle. `is_ready` returns whether this node can serve requests. Neither function may block. The
+    /// node ignores the address until `is_claim_checked` is set.
     pub fn new(
         consensus: Consensus,
         is_claim_checked: watch::Receiver<bool>,
         is_ready: impl Fn() -> bool + Send + Sync + 'static,
+        is_broker_down: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {
         Self {
             consensus,
@@ -67,6 +69,7 @@ impl VirtualIp {
             user_connections: UserConnections::default(),
             targets: Arc::default(),
             is_ready: Arc::new(is_ready),
+            is_broker_down: Arc::new(is_broker_down),
             is_claim_checked,
         }
     }
@@ -159,6 +162,8 @@ impl VirtualIp {
             Eligibility::Unready
         } else if is_drained(&state, self.consensus.me()) {
             Eligibility::Drained
+        } else if (self.is_broker_down)() {
+            Eligibility::NoBroker
         } else {
             Eligibility::Ready
         }

@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 pub enum Eligibility {
     /// The node serves requests.
     Ready,
+    /// The node serves requests, but agents cannot use its broker.
+    #[serde(rename = "no_broker")]
+    NoBroker,
     /// The node serves requests, but an operator has drained it.
     Drained,
     /// The node serves only its status.

@@ -71,6 +71,11 @@ impl Messaging {
         Self { broker, sink, pipeline }
     }
 
+    /// Returns whether this node should run a broker, but clients cannot use it.
+    pub(crate) fn is_broker_down(&self) -> bool {
+        self.pipeline.is_some() && !is_healthy(&self.broker.status().borrow())
+    }
+
     /// Returns the cause if messaging is unhealthy, and its details.
     pub(crate) fn health(&self) -> (Option<Problem>, BrokerDetails) {
         let broker = self.broker.status().borrow().clone();
@@ -94,6 +99,10 @@ fn record_reset(options: &BrokerOptions, evidence: &str) -> std::io::Result<()> 
     step.queue(&options.data_dir).map_err(std::io::Error::other)
 }
 
+fn is_healthy(broker: &BrokerStatus) -> bool {
+    broker.state == BrokerState::Running && broker.cause.is_none()
+}
+
 fn broker_problem(broker: &BrokerStatus, is_consuming: bool) -> Option<Problem> {
     let cause = match (broker.state, &broker.cause) {
         (BrokerState::Starting, None) => Some("it is starting".to_owned()),
@@ -103,8 +112,7 @@ fn broker_problem(broker: &BrokerStatus, is_consuming: bool) -> Option<Problem> 
         (BrokerState::Running, None) if !is_consuming => Some("its logs and events have no consumer yet".to_owned()),
         (BrokerState::Running, None) => None,
     };
-    let is_broker_healthy = broker.state == BrokerState::Running && broker.cause.is_none();
-    let code = if is_broker_healthy {
+    let code = if is_healthy(broker) {
         CauseCode::ConsumerDisconnected
     } else {
         CauseCode::BrokerUnavailable

@@ -261,7 +261,8 @@ fn the_virtual_ip_settles_on_the_best_node_after_random_faults() {
                 4 => node.eligibility = Eligibility::Unready,
                 5 => node.eligibility = Eligibility::Stopping,
                 6 => node.eligibility = Eligibility::Unable,
-                7..10 => node.eligibility = Eligibility::Ready,
+                7 => node.eligibility = Eligibility::NoBroker,
+                8..10 => node.eligibility = Eligibility::Ready,
                 10..14 => node.fault = None,
                 _ => world.elect(index),
             }
@@ -278,7 +279,7 @@ fn the_virtual_ip_settles_on_the_best_node_after_random_faults() {
 fn planned_moves_of_the_virtual_ip_cut_no_request() {
     conclave_testkit_simulation::run_seeds(20, |seed| {
         let mut world = World::new(seed);
-        for eligibility in [Eligibility::Ready, Eligibility::Drained, Eligibility::Stopping] {
+        for eligibility in [Eligibility::Ready, Eligibility::NoBroker, Eligibility::Drained, Eligibility::Stopping] {
             let holder = world.holders()[0];
             let length = Duration::from_secs(world.random.random_range(1..20));
             world.send_request(length);

@@ -90,7 +90,7 @@ pub(super) async fn wait_until_moved_from(config: &NodeConfig, name: &str) -> Re
         let others = others.filter(|report| !is_avoided(&report.name));
         let others: Vec<_> = others.filter_map(|report| report.virtual_ip()).collect();
         let has_moved = others.iter().any(|other| other.held_in_epoch.is_some());
-        if has_moved || others.iter().all(|other| other.eligibility != Eligibility::Ready) {
+        if has_moved || others.iter().all(|other| other.eligibility >= Eligibility::Drained) {
             return Ok(());
         }
         ensure!(

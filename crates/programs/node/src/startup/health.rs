@@ -61,7 +61,7 @@ impl Health {
         let collector = control_plane.status_api.collector();
         start_restart_driver(RESTART_TASK, consensus.clone(), collector, Arc::clone(&admin), tasks);
         Ok(Self {
-            virtual_ip: virtual_ip::create(monitors.clone()),
+            virtual_ip: virtual_ip::create(monitors.clone(), components.storage.messaging.clone()),
             monitors,
             admin,
             ldap: Ldap::new(components.storage.store.clone(), components.storage.secrets.clone()),

@@ -6,13 +6,15 @@ use conclave_runtime::{Live, Tasks};
 use conclave_virtual_ip::{Endpoint, Protocol, UserTrust, VirtualIp, VirtualIpOptions};
 
 use super::Startup;
+use crate::messaging::Messaging;
 use crate::monitors::Monitors;
 
-pub(super) fn create(monitors: Monitors) -> VirtualIp {
+pub(super) fn create(monitors: Monitors, messaging: Messaging) -> VirtualIp {
+    let consensus = monitors.consensus.clone();
     let is_claim_checked = monitors.is_claim_checked.clone();
-    VirtualIp::new(monitors.consensus.clone(), is_claim_checked, move || {
-        monitors.is_ready()
-    })
+    let is_ready = move || monitors.is_ready();
+    let is_broker_down = move || messaging.is_broker_down();
+    VirtualIp::new(consensus, is_claim_checked, is_ready, is_broker_down)
 }
 
 /// Describes an HTTPS port that the node also serves on the virtual IP.
