@@ -110,7 +110,7 @@ cause_codes! {
         "Allow TCP port 8300 from the node to the leader.";
     MembershipChange = "membership_change", Error,
         "A node is being added, replaced or removed.",
-        "Wait. If this persists, start the nodes that are down.";
+        "Wait. If this persists, repair the other causes, such as a node that is down or an agent that is offline.";
     ReplicationChange = "replication_change", Error,
         "A failover, a switchover or a change of the synchronous quorum is in progress.",
         "Wait. `conclave cluster watch` shows each step.";
@@ -306,6 +306,14 @@ cause_codes! {
         "Another cluster may be the production one, so this one serves no virtual IP, agents or webhooks.",
         "Do nothing in a rehearsal, and stop a cluster that was replaced. If the other cluster is permanently gone, \
          run `conclave backup claim`.";
+    AgentsNotReturned = "agents_not_returned", Warning,
+        "Some agents have not connected since the cluster was restored.",
+        "Point the DNS record of `virtual_ip.name` to this cluster, and let the hosts reach ports 53333 and 5671. Run \
+         `cfy agents install` for agents that do not know that name.";
+    ReplacementWaitsForAgents = "replacement_waits_for_agents", Warning,
+        "A replaced node cannot be removed, because some agents know no other node.",
+        "Start the hosts of these agents. To continue without them, run `conclave cluster remove` with the node's \
+         name and `--strand-agents`.";
     FrequentElections = "frequent_elections", Warning,
         "Running leaders were replaced at least five times in five minutes.",
         "Check `conclave_threads_starved_total` and the round-trip time. Add CPU cores, or raise `timeout_scale`.";

@@ -73,6 +73,7 @@ pub fn report(id: u64) -> NodeReport {
         clock: Timestamp::UNIX_EPOCH,
         ready: true,
         replaced_programs: Vec::new(),
+        missing_agents: crate::MissingAgents::default(),
         parts: Components {
             raft: component(raft),
             postgres: component(PostgresDetails::Managed(postgres.into())),

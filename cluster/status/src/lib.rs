@@ -5,6 +5,7 @@
 //!
 //! This crate does no I/O. `conclave-status-api` collects and serves the status.
 
+mod agents;
 mod assess;
 mod availability;
 mod backup_risks;
@@ -28,6 +29,7 @@ mod status;
 mod upgrade;
 mod virtual_ip;
 
+pub use agents::{AgentList, MissingAgents};
 pub use assess::Assessment;
 pub use availability::{Availability, FailoverTimes, Period};
 pub use cause_code::{CauseCode, Severity};

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_cluster_state::{DataNodes, NodeId};
 
-use crate::{Cause, CauseCode, ClusterStatus, Health};
+use crate::agents::replacement_waits;
+use crate::{Cause, CauseCode, ClusterStatus, Health, NodeStatus};
 
 /// Adds a cause to each responsive node that does not count yet, or no longer does.
 pub(crate) fn mark_changing_nodes(
@@ -17,13 +18,25 @@ pub(crate) fn mark_changing_nodes(
         .iter()
         .map(|node| current_step(status, data_nodes, voters, node.id))
         .collect();
-    for (node, step) in status.nodes.iter_mut().zip(steps) {
+    let waits: Vec<Option<Cause>> = status
+        .nodes
+        .iter()
+        .map(|node| wait_for_agents(status, data_nodes, node))
+        .collect();
+    for ((node, step), wait) in status.nodes.iter_mut().zip(steps).zip(waits) {
         if let Some(why) = step.filter(|_| node.report.is_some()) {
             node.causes
                 .push(Cause::new(CauseCode::MembershipChange, &node.name, why, None));
+            node.causes.extend(wait);
             node.status = Health::Degraded;
         }
     }
+}
+
+fn wait_for_agents(status: &ClusterStatus, data_nodes: &DataNodes, old: &NodeStatus) -> Option<Cause> {
+    let new = data_nodes.replacement_of(old.id)?;
+    let report = status.reports().find(|report| report.node == new)?;
+    replacement_waits(&old.name, &report.missing_agents.in_replacement)
 }
 
 impl ClusterStatus {

@@ -94,6 +94,7 @@ impl ClusterStatus {
             node.causes.iter_mut().for_each(redact_cause);
             if let Some(report) = &mut node.report {
                 redact_components(&mut report.parts);
+                report.missing_agents.redact();
             }
         }
         self

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::CauseCode;
+use crate::{CauseCode, MissingAgents};
 use crate::details::{
     ArchiveDetails, BrokerDetails, CertificateDetails, ConfigurationDetails, DiskDetails, ExecutorDetails,
     FilesDetails, LinkDetails, ManagedPostgres, MetricsDetails, Optional, PostgresDetails, RaftDetails,
@@ -44,6 +44,8 @@ pub struct NodeReport {
     /// `influxdb`. They need a restart.
     #[serde(default)]
     pub replaced_programs: Vec<String>,
+    #[serde(default)]
+    pub missing_agents: MissingAgents,
     pub parts: Components,
 }
 

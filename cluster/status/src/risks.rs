@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use conclave_cluster_state::Hold;
 
+use crate::agents::agents_not_returned;
 use crate::backup_risks::backup_problems;
 use crate::details::StoreDetails;
 use crate::links::flapping;
@@ -39,6 +40,7 @@ pub(crate) fn cluster_problems(status: &ClusterStatus, hold: Option<Hold>) -> Ve
         problems.extend(status.reports().filter_map(NodeReport::store).find_map(check));
     }
     problems.extend(differing_settings(status));
+    problems.extend(agents_not_returned(status));
     problems
 }
 

@@ -1,4 +1,5 @@
-//! Keeps a file with the addresses that each agent knows, for commands that run while the database is stopped.
+//! Keeps a file with the addresses that each agent knows, for commands that run while the database is stopped. The same
+//! job finds the agents that have not connected since a restore.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,11 +11,13 @@ use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, durable};
 use conclave_store::{AgentEndpoints, HostCache};
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use crate::AgentManager;
 
 const FILE_NAME: &str = "agents.json";
 const INTERVAL: Duration = Duration::from_secs(30);
+const INTERVAL_AFTER_RESTORE: Duration = Duration::from_secs(5);
 const MIN_DELAY: Duration = Duration::from_secs(2);
 
 /// The agents of the cluster, as this node last saw them.
@@ -47,6 +50,9 @@ impl Work for RosterWriter {
         options.store.agent_endpoints_refresh(&mut self.stored).await?;
         let mut agents: Vec<AgentEndpoints> = self.stored.items().cloned().collect();
         agents.sort_by_cached_key(|agent| (agent.tenant.clone(), agent.deployment.clone(), agent.name.clone()));
+        let restored = agents.iter().filter(|agent| agent.is_restored);
+        let names = restored.map(AgentEndpoints::qualified_name).collect();
+        self.manager.restored_agents.send_replace(names);
         let brokers = options.brokers.borrow().clone();
         let nodes = brokers.into_iter().map(|broker| (broker.name, broker.host)).collect();
         let roster = AgentRoster { nodes, agents };
@@ -60,12 +66,23 @@ impl Work for RosterWriter {
         Ok(Round::Done)
     }
 
+    /// An agent's return wakes only the node that gets its heartbeat.
+    fn next_delay(&self) -> Option<Duration> {
+        let is_waiting = !self.manager.restored_agents.borrow().is_empty();
+        is_waiting.then_some(INTERVAL_AFTER_RESTORE)
+    }
+
     async fn wake(&mut self) {
         self.manager.roster_changed.notified().await;
     }
 }
 
 impl AgentManager {
+    /// Returns the qualified names of the agents that have not connected since a restore.
+    pub fn restored_agents(&self) -> watch::Receiver<Vec<String>> {
+        self.restored_agents.subscribe()
+    }
+
     pub(crate) fn start_roster_writer(self: &Arc<Self>, tasks: &Tasks) {
         let job = Job::new("agent roster")
             .every(INTERVAL)

@@ -119,9 +119,10 @@ fn sample_gauges(samples: &mut Samples, statistics: &WorkStatistics) {
     let agents = [
         ("started", statistics.started_agents),
         ("nonresponsive", statistics.nonresponsive_agents),
+        ("restored", statistics.restored_agents),
     ];
     for (state, count) in agents {
-        let help = "Number of agents that should run, by `state`: `started` or `nonresponsive`.";
+        let help = "Number of agents that should run, by `state`: `started`, `nonresponsive` or `restored`.";
         samples.gauge("conclave_agents", help, &[("state", state)], count as f64);
     }
     for state in PolicyState::ALL {

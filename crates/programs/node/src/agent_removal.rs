@@ -24,8 +24,7 @@ pub(crate) fn stranded(state: &ClusterState, removed: NodeId, mut agents: Vec<Ag
     }
     // The removal itself rejects the last node.
     agents.retain(|agent| !remaining.is_empty() && agent.known.loses_last_address(&retired, &remaining));
-    let name = |agent: &AgentEndpoints| format!("{}/{}", agent.tenant, agent.name);
-    agents.iter().map(name).collect()
+    agents.iter().map(AgentEndpoints::qualified_name).collect()
 }
 
 /// Returns the check of the Consul API. That API works without the database, so the check reads this node's roster.

@@ -76,7 +76,7 @@ pub(crate) enum WorkerStart<'a> {
 pub(crate) struct Application {
     state_log: SharedStateLog,
     live_managers: watch::Receiver<Vec<String>>,
-    agent_manager: Arc<AgentManager>,
+    pub(crate) agent_manager: Arc<AgentManager>,
     environments: PluginEnvironments,
     pub(crate) workdirs: Workdirs,
     pub(crate) sandboxes: Arc<Sandboxes>,

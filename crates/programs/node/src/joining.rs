@@ -2,7 +2,7 @@
 //!
 //! Each round derives its step from the replicated state, so the work continues after any interruption.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use conclave_cluster_state::settings::COPYING_FILES;
 use conclave_cluster_state::{NodeId, NodeRecord};
@@ -10,15 +10,18 @@ use conclave_consensus::Consensus;
 use conclave_filesync::FileSync;
 use conclave_runtime::job::{Condition, Job, Round, RoundError, RoundResult, Work};
 use conclave_runtime::{Tasks, progress};
-use conclave_status::ClusterStatus;
+use conclave_status::{AgentList, ClusterStatus};
 use conclave_status_api::StatusCollector;
 use conclave_store::Store;
+use tokio::sync::watch;
 
 use crate::agent_removal;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long one attempt waits until the other nodes can spare the replaced one.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval at which the log names the agents that a replacement waits for.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct Joining {
     pub(crate) consensus: Consensus,
@@ -32,10 +35,14 @@ struct JoiningJob {
     node: Joining,
     /// The version of the files that this node must have before its next step.
     needed_version: Option<u64>,
+    awaited_agents: watch::Sender<AgentList>,
+    logged_at: Option<Instant>,
 }
 
 impl Joining {
-    pub(crate) fn start(self, tasks: &Tasks) {
+    /// Starts the job. Returns the agents that keep it from removing the replaced node.
+    pub(crate) fn start(self, tasks: &Tasks) -> watch::Receiver<AgentList> {
+        let (publish, awaited_agents) = watch::channel(AgentList::default());
         let me = self.consensus.me();
         let is_joining = Condition::watch(self.consensus.state(), move |state| {
             let members = state.members();
@@ -45,8 +52,11 @@ impl Joining {
         let work = JoiningJob {
             node: self,
             needed_version: None,
+            awaited_agents: publish,
+            logged_at: None,
         };
         tasks.spawn_job(job, work);
+        awaited_agents
     }
 
     /// Returns whether a replaced node has neither a vote nor any work that its removal would end.
@@ -73,6 +83,20 @@ impl JoiningJob {
         Ok(self.node.files.has_copied(version).await)
     }
 
+    fn report_wait(&mut self, old: &str, agents: AgentList) {
+        let is_log_due = self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
+        if is_log_due && !agents.is_empty() {
+            self.logged_at = Some(Instant::now());
+            tracing::warn!(
+                replaced = old,
+                agents = agents.describe(),
+                "the replacement waits for agents that know no other node; start their hosts, or run `conclave \
+                 cluster remove {old} --strand-agents`"
+            );
+        }
+        self.awaited_agents.send_replace(agents);
+    }
+
     async fn remove_replaced(&mut self, old: NodeId) -> RoundResult {
         let state = self.node.consensus.state().borrow().clone();
         let Some(record) = state.nodes().get(&old).filter(|_| state.data_nodes().is_replaced(old)) else {
@@ -82,9 +106,13 @@ impl JoiningJob {
         if !self.has_copied_files().await? || !self.node.is_idle(record).await {
             return Ok(Round::Done);
         }
-        // The status names this wait, which has no limit.
-        let agents = self.node.store.agent_endpoints().await?;
-        if record.alive && !agent_removal::stranded(&state, old, agents).is_empty() {
+        // This wait has no limit. A node that is down is of no use to its agents, so it is removed regardless.
+        let mut stranded = Vec::new();
+        if record.alive {
+            stranded = agent_removal::stranded(&state, old, self.node.store.agent_endpoints().await?);
+        }
+        self.report_wait(&record.name, AgentList::new(&stranded));
+        if !stranded.is_empty() {
             return Ok(Round::Done);
         }
         // The removal has all files checked.
@@ -113,5 +141,9 @@ impl Work for JoiningJob {
             self.needed_version = None;
         }
         Ok(Round::Done)
+    }
+
+    fn suspend(&mut self) {
+        self.awaited_agents.send_replace(AgentList::default());
     }
 }

@@ -1,6 +1,6 @@
 //! Routes for the agents on hosts.
 
-use conclave_model::Agent;
+use conclave_model::{Agent, AgentState};
 use conclave_services::Session;
 
 use crate::list::{Listed, Selection, list};
@@ -30,7 +30,11 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 async fn agents(session: &Session, mut selection: Selection<Agent>) -> Listed<Agent> {
-    for (name, _) in &mut selection.query.equal {
+    for (name, values) in &mut selection.query.equal {
+        // `cfy agents list` asks only for this state, and would hide the agents that a restore has cut off.
+        if name == "state" && values.iter().any(|state| state == AgentState::Started.as_str()) {
+            values.push(AgentState::Restored.as_str().to_owned());
+        }
         if ["node_ids", "node_instance_ids", "install_methods"].contains(&name.as_str()) {
             name.pop();
         }

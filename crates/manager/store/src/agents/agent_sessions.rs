@@ -10,6 +10,7 @@ use crate::users::authority::Bookkeeping;
 use crate::{AgentRow, HostCache, Store, StoreError};
 
 const ENDPOINTS_SQL: &str = r#"SELECT jsonb_build_object('tenant', a.tenant_name, 'deployment', d.id, 'name', a.name,
+        'is_restored', a.state = 'restored',
         'heartbeat', CASE WHEN a.life IS NOT NULL AND l.has_api THEN a.heartbeat END,
         'known', CASE WHEN a.session ->> 'incarnation' = a.life AND a.session #> '{known,addresses}' <> '[]'
             THEN a.session -> 'known'
@@ -41,6 +42,16 @@ pub struct AgentEndpoints {
     /// The heartbeat interval in seconds, if heartbeats arrive at present.
     pub heartbeat: Option<u32>,
     pub known: KnownEndpoints,
+    /// Whether the agent has not connected since a restore.
+    #[serde(default)]
+    pub is_restored: bool,
+}
+
+impl AgentEndpoints {
+    /// Returns a name that is unique in the cluster.
+    pub fn qualified_name(&self) -> String {
+        format!("{}/{}", self.tenant, self.name)
+    }
 }
 
 /// Returns the assignments that record a check of the broker connection, unless `is_connected` is null. The timeout of

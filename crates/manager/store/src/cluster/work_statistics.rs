@@ -52,7 +52,10 @@ const HOST_COUNTS_SQL: &str = "SELECT jsonb_build_object(
         'policies', ARRAY(SELECT state FROM policy_states WHERE deployment_row_id = d.row_id),
         'started_agents', (SELECT count(*) FROM node_instances i
             JOIN agents a ON a.tenant_name = i.tenant_name AND a.node_instance_id = i.id
-            WHERE i.deployment_row_id = d.row_id AND a.state = 'started'))
+            WHERE i.deployment_row_id = d.row_id AND a.state = 'started'),
+        'restored_agents', (SELECT count(*) FROM node_instances i
+            JOIN agents a ON a.tenant_name = i.tenant_name AND a.node_instance_id = i.id
+            WHERE i.deployment_row_id = d.row_id AND a.state = 'restored'))
     FROM deployments d WHERE d.row_id = changed.row_id";
 
 /// One deployment's share of the figures about agents and policies.
@@ -61,6 +64,8 @@ pub struct HostCounts {
     policies: Vec<PolicyState>,
     /// This number includes the nonresponsive agents.
     started_agents: u64,
+    #[serde(default)]
+    restored_agents: u64,
 }
 
 /// The executions of one workflow that ended with one status, and took up to `duration` seconds.
@@ -110,6 +115,9 @@ pub struct WorkStatistics {
     pub started_agents: u64,
     #[serde(default)]
     pub nonresponsive_agents: u64,
+    /// The agents that have not connected since a restore.
+    #[serde(default)]
+    pub restored_agents: u64,
     pub pending_deliveries: u64,
     pub delivery_age_seconds: u64,
 }
@@ -131,6 +139,7 @@ impl Store {
         let started_agents: u64 = cache.items().map(|counts| counts.started_agents).sum();
         let silent_agents: i64 = row.get("silent_agents");
         statistics.started_agents = started_agents.saturating_sub(silent_agents.unsigned_abs());
+        statistics.restored_agents = cache.items().map(|counts| counts.restored_agents).sum();
         Ok(statistics)
     }
 

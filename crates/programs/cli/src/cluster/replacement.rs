@@ -7,7 +7,7 @@ use conclave_cluster_state::NodeId;
 use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, identity_dir};
 use conclave_runtime::durable;
-use conclave_status::{CauseCode, ClusterStatus, Severity};
+use conclave_status::{Cause, CauseCode, ClusterStatus, Severity};
 
 use super::{NodeArgs, fetch_status, identity};
 
@@ -99,6 +99,11 @@ async fn is_complete(admin: &AdminClient, me: NodeId, old: &str) -> Result<bool>
 }
 
 fn describe(config: &NodeConfig, status: &ClusterStatus) -> String {
+    // Only the operator may be able to end this wait, so it comes with its remedy.
+    let waits_for_agents = |cause: &&Cause| cause.code == CauseCode::ReplacementWaitsForAgents;
+    if let Some(cause) = status.causes.iter().find(waits_for_agents) {
+        return format!("{}: {}. {}", cause.what, cause.why, cause.remedy.trim_end_matches('.'));
+    }
     let is_relevant = |code: CauseCode, subject: &str| {
         let is_own = subject.split('/').next() == Some(config.node.name.as_str());
         let is_copy = matches!(code, CauseCode::ReplicationChange | CauseCode::FilesMissing);

@@ -16,7 +16,7 @@ use conclave_net::{NodeIdentity, PublicCertificate};
 use conclave_operations::Sandboxes;
 use conclave_runtime::{Live, Tasks, clock};
 use conclave_secrets::Secrets;
-use conclave_status::{Components, NodeReport, Problem};
+use conclave_status::{AgentList, Components, MissingAgents, NodeReport, Problem};
 use conclave_status_api::WebhookStatus;
 use conclave_virtual_ip::VirtualIp;
 use parking_lot::Mutex;
@@ -71,6 +71,9 @@ pub(crate) struct HealthReporter {
     pub(crate) webhooks: Live<WebhookStatus>,
     pub(crate) servers: Servers,
     pub(crate) replaced_programs: ReplacedPrograms,
+    pub(crate) restored_agents: watch::Receiver<Vec<String>>,
+    /// The agents for which this node's replacement of another one waits.
+    pub(crate) awaited_agents: watch::Receiver<AgentList>,
     pub(crate) requests: RequestMetrics,
     pub(crate) shedder: Arc<LoadShedder>,
     pub(crate) task_groups: [Tasks; 5],
@@ -110,7 +113,15 @@ impl HealthReporter {
             clock: clock::now(),
             ready: self.monitors.is_ready(),
             replaced_programs: self.replaced_programs.names(),
+            missing_agents: self.missing_agents(),
             parts: self.components(),
+        }
+    }
+
+    fn missing_agents(&self) -> MissingAgents {
+        MissingAgents {
+            since_restore: AgentList::new(&self.restored_agents.borrow()),
+            in_replacement: self.awaited_agents.borrow().clone(),
         }
     }
 

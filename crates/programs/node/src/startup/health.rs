@@ -8,8 +8,10 @@ use conclave_auth::Ldap;
 use conclave_consensus::AdminClient;
 use conclave_net::PublicCertificate;
 use conclave_runtime::{Live, Tasks, clock};
+use conclave_status::AgentList;
 use conclave_status_api::{WebhookStatus, start_restart_driver};
 use conclave_virtual_ip::VirtualIp;
+use tokio::sync::watch;
 
 use super::{Components, Startup, virtual_ip};
 use crate::api_probe::ApiProbe;
@@ -37,6 +39,7 @@ pub(super) struct ReporterOptions {
     pub(super) backups: Backups,
     pub(super) certificate: Live<Option<PublicCertificate>>,
     pub(super) webhooks: Live<WebhookStatus>,
+    pub(super) awaited_agents: watch::Receiver<AgentList>,
 }
 
 impl Health {
@@ -125,6 +128,8 @@ impl Health {
                 worker: application.worker.starts(),
             },
             replaced_programs: ReplacedPrograms::new(programs, &tasks.services),
+            restored_agents: application.agent_manager.restored_agents(),
+            awaited_agents: options.awaited_agents,
             requests: control_plane.requests.clone(),
             shedder: Arc::clone(&self.shedder),
             task_groups: tasks.all().map(Tasks::clone),

@@ -132,7 +132,7 @@ pub(crate) async fn start_node(
         store: storage.store.clone(),
         has_external_database: config.external_database.is_some(),
     };
-    joining.start(&task_groups.services);
+    let awaited_agents = joining.start(&task_groups.services);
     let archive_flush = backups.shutdown_flush();
     let application = workflows::start(&startup, &control_plane, &storage).await?;
     // The health checks start below, so the node is not ready before it has converted its old data.
@@ -155,6 +155,7 @@ pub(crate) async fn start_node(
         backups,
         certificate: certificate.clone(),
         webhooks: health::start_history(&startup, &components)?,
+        awaited_agents,
     };
     health.start_reporter(&startup, &components, reporter_options);
     let status_endpoint = listeners::serve_status(&startup, &components, listeners.status, certificate.clone())?;

@@ -74,11 +74,12 @@ async fn cached_accounts_and_counts_follow_an_agent() {
     let mut accounts = HostCache::default();
     let mut endpoints = HostCache::default();
     let mut counts = HostCache::default();
-    for (change, existing, started, nonresponsive) in [
-        ("UPDATE node_instances SET state = 'started'", 1, 1, 0),
-        ("UPDATE agents SET last_seen = now() - interval '1 day'", 1, 0, 1),
-        ("UPDATE agents SET last_seen = now()", 1, 1, 0),
-        ("UPDATE agents SET state = 'deleted'", 0, 0, 0),
+    for (change, existing, started, nonresponsive, restored) in [
+        ("UPDATE node_instances SET state = 'started'", 1, 1, 0, 0),
+        ("UPDATE agents SET last_seen = now() - interval '1 day'", 1, 0, 1, 0),
+        ("UPDATE agents SET state = 'restored'", 1, 0, 0, 1),
+        ("UPDATE agents SET state = 'started', last_seen = now()", 1, 1, 0, 0),
+        ("UPDATE agents SET state = 'deleted'", 0, 0, 0, 0),
     ] {
         client.batch_execute(change).await.unwrap();
         store.agent_accounts_refresh(&mut accounts).await.unwrap();
@@ -91,6 +92,9 @@ async fn cached_accounts_and_counts_follow_an_agent() {
         let statistics = store.work_statistics(&mut counts).await.unwrap();
         assert_eq!(statistics.started_agents, started, "{change}");
         assert_eq!(statistics.nonresponsive_agents, nonresponsive, "{change}");
+        assert_eq!(statistics.restored_agents, restored, "{change}");
+        let listed = endpoints.items().filter(|agent| agent.is_restored);
+        assert_eq!(listed.count() as u64, restored, "{change}");
     }
 }
 
