@@ -18,6 +18,7 @@ use crate::data::{DataError, DeploymentData, Evaluated};
 use crate::error::StartError;
 use crate::handle::Executor;
 use crate::parameters::{self, DeploymentSearch, ResolvedParameter};
+use crate::topology::stored_topology;
 
 /// A request to run a workflow.
 #[derive(Debug, Clone)]
@@ -50,6 +51,7 @@ const ALLOW_REINSTALL: &str = "allow_reinstall";
 /// What the start of an execution must know about its workflow.
 struct Traits {
     is_own_heal: bool,
+    manages_agents: bool,
     interrupts_service: bool,
     uninstalls: bool,
 }
@@ -62,10 +64,11 @@ impl Traits {
             function: workflow.operation.clone().unwrap_or_default(),
             parameters: Value::Null,
         };
-        let is_own_heal = Program::find(call.clone()).is_some_and(|program| program.is_heal());
+        let builtin = Program::find(call.clone());
         let program = Program::find_or_namesake(call);
         Self {
-            is_own_heal,
+            is_own_heal: builtin.as_ref().is_some_and(Program::is_heal),
+            manages_agents: builtin.as_ref().is_some_and(Program::manages_agents),
             interrupts_service: program.as_ref().is_some_and(Program::interrupts_service),
             uninstalls: program.as_ref().is_some_and(Program::uninstalls),
         }
@@ -98,7 +101,18 @@ impl Executor {
         }
         let mut execution = new_execution(request, parameters);
         execution.ignore_dependents |= !traits.interrupts_service;
+        // `cfy agents` starts its workflow on every deployment, and stops at the first refusal. Without agents, the
+        // workflow has no task, so it cannot disturb another execution.
+        if traits.manages_agents && !execution.force {
+            execution.force = self.has_no_agents(&execution.deployment).await?;
+        }
         Ok(execution)
+    }
+
+    async fn has_no_agents(&self, deployment: &WritableResource<DeploymentId>) -> Result<bool, StartError> {
+        let rows = self.store().deployment_rows_get(deployment.tenant(), deployment.id()).await?;
+        // The execution itself reports rows that cannot be decoded.
+        Ok(stored_topology(&rows).is_ok_and(|topology| !topology.has_agents()))
     }
 
     async fn parameters(&self, request: &StartExecutionRequest) -> Result<(Map<String, Value>, Traits), StartError> {

@@ -222,6 +222,12 @@ impl Topology {
         })
     }
 
+    /// Returns whether any host has an agent, or gets one when it is installed.
+    pub fn has_agents(&self) -> bool {
+        let mut methods = self.instances.iter().filter_map(|instance| self.install_method(&instance.id));
+        methods.any(|method| method != "none")
+    }
+
     /// Returns an instance's relationships in blueprint order. Two relationships to the same node's instances remain
     /// separate.
     pub(crate) fn relationships(&self, instance: &str) -> Vec<ResolvedRelationship<'_>> {

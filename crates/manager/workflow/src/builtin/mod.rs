@@ -440,6 +440,11 @@ impl Program {
         self.kind == Kind::Heal
     }
 
+    /// Returns whether the workflow acts on nothing but agents.
+    pub fn manages_agents(&self) -> bool {
+        matches!(self.kind, Kind::ValidateAgents | Kind::InstallNewAgents)
+    }
+
     pub fn is_update(&self) -> bool {
         self.kind == Kind::Update
     }
