@@ -123,7 +123,8 @@ def move_to_new_machine(step: Context) -> None:
             shut_down(step)
         continue_on(step, new)
         step.world.clients.check_durability(new, "restore")
-        cluster.require(new, "backup claim")
+        # Nodes that have outlived the restore have archived more WAL, although no user has written.
+        cluster.require(new, "backup claim" if stops_first else "backup claim --discard-archived-writes")
     add_nodes(step)
 
 

@@ -11,6 +11,7 @@ const MAX_NAMES: usize = 10;
 /// The number of some agents, and the names of the first ten.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AgentList {
+    /// The number of agents.
     pub count: usize,
     /// Each name has the form `TENANT/AGENT`. The public status omits them.
     pub names: Vec<String>,

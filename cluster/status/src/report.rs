@@ -44,6 +44,7 @@ pub struct NodeReport {
     /// `influxdb`. They need a restart.
     #[serde(default)]
     pub replaced_programs: Vec<String>,
+    /// The agents that a restore has cut off, or that a replacement waits for.
     #[serde(default)]
     pub missing_agents: MissingAgents,
     pub parts: Components,

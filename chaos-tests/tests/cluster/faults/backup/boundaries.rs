@@ -129,7 +129,7 @@ async fn a_claim_moves_above_the_timelines_that_the_original_has_used_since() {
 
     std::fs::rename(&copy, &data).unwrap();
     start(&test, 1).await;
-    let claimed = run(&test, 1, &["backup", "claim"]);
+    let claimed = run(&test, 1, &["backup", "claim", "--discard-archived-writes"]);
     assert_eq!(claimed["newer_writes"]["timeline"], 3, "{claimed}");
     assert_eq!(run(&test, 1, &["status"])["database"]["timeline"], 4);
     Scripted::create(&test.client(1), "app").await;

@@ -237,8 +237,13 @@ async fn check_returning_original(production: &Production) {
         assert!(created_at.parse::<jiff::Timestamp>().unwrap() < booted_at);
     }
 
-    // A claim that was a mistake is undone, and the work continues.
-    assert_eq!(run(test, 1, &["backup", "claim"])["released_hold"], true);
+    // A claim that was a mistake is undone, and the work continues. That gives up the other cluster's writes.
+    let claim_of_copy = std::fs::read(production.claim_file()).unwrap();
+    assert_fails(test, 1, &["backup", "claim"], "--discard-archived-writes");
+    assert_eq!(std::fs::read(production.claim_file()).unwrap(), claim_of_copy);
+    let claimed = run(test, 1, &["backup", "claim", "--discard-archived-writes"]);
+    assert!(claimed["released_hold"] == true && claimed["changed"] == true, "{claimed}");
+    assert_eq!(run(test, 1, &["backup", "claim"])["changed"], false);
     for execution in [&requested, &production.running[0]] {
         assert!(Scripted::finish(&api.0, execution).await.succeeded);
     }
@@ -282,7 +287,7 @@ async fn check_claim_lost_while_running(production: &Production, foreign_claim: 
     assert_eq!(pids("operation").len(), 1);
 
     std::fs::write(test.dir().join("finish"), "").unwrap();
-    run(test, 1, &["backup", "claim"]);
+    run(test, 1, &["backup", "claim", "--discard-archived-writes"]);
     assert!(Scripted::finish(&api.0, &execution).await.succeeded);
     assert_eq!(pids("operation").len(), 2);
 }

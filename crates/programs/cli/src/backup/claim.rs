@@ -1,14 +1,16 @@
-//! `conclave backup claim`.
+//! `conclave backup claim`. Every check comes before the first change, so a refused claim changes nothing.
 
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use conclave_backup::{BackupRepository, Claimant, NewerWrites, unfinished_owner};
 use conclave_cluster_state::backup::RestoreOrigin;
 use conclave_cluster_state::settings::UNCLAIMED;
 use conclave_config::NodeConfig;
 use serde_json::{Value, json};
 
+use super::claim_virtual_ip::{report_virtual_ip, set_virtual_ip};
 use super::local_cluster::LocalCluster;
 use super::{choose_database, configured_target, hold};
 use crate::cluster::NodeArgs;
@@ -20,18 +22,40 @@ const BACKUP_WAIT: Duration = Duration::from_secs(60);
 const UNSEEN_CLAIM_WARNING: &str = "warning: the original cluster shares no backup target with this one, so it cannot \
     see this claim. If it is still running, stop it now: it keeps its virtual IP and its agents until then";
 
-pub(super) async fn run(node: &NodeArgs, database: Option<String>) -> Result<()> {
+#[derive(clap::Args)]
+pub(crate) struct ClaimCommand {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// System identifier of the database [default: this cluster's].
+    #[arg(long)]
+    database: Option<String>,
+    /// An unused address in this site's subnet, which replaces the virtual IP. The node must be running.
+    #[arg(long, value_name = "ADDRESS")]
+    virtual_ip: Option<IpAddr>,
+    /// Claim even if the backup target has newer writes than this cluster.
+    #[arg(long)]
+    discard_archived_writes: bool,
+}
+
+/// The output of the command, in both forms.
+pub(super) struct Report {
+    is_changed: bool,
+    pub(super) lines: Vec<String>,
+    pub(super) value: Value,
+}
+
+pub(super) async fn run(command: ClaimCommand) -> Result<()> {
+    let node = &command.node;
     let config = node.load()?;
     let local = LocalCluster::read(node, &config).await?;
-    let is_for_this_cluster = database.is_none() || database == local.system_id;
-    let mut lines = Vec::new();
-    let mut value = json!({"owner": local.incarnation, "released_hold": false});
-    let mut is_own_database = true;
-    if config.backup.is_some() || !is_for_this_cluster {
-        is_own_database = claim_backups(&config, &local, database, &mut lines, &mut value).await?;
-    }
-    // A stopped node learns of the claim from the target.
     let is_running = local.admin.is_some();
+    let is_for_this_cluster = command.database.is_none() || command.database == local.system_id;
+    let mut backups = None;
+    if config.backup.is_some() || !is_for_this_cluster {
+        backups = Some(BackupClaim::prepare(&command, &config, &local).await?);
+    }
+    let is_own_database = backups.as_ref().is_none_or(|backups| backups.is_own_database);
+    // A stopped node learns of the claim from the target.
     let reaches_node = is_running || is_own_database && config.backup.is_some();
     let needs_node = is_for_this_cluster && (local.is_copy || config.backup.is_none());
     ensure!(
@@ -39,110 +63,188 @@ pub(super) async fn run(node: &NodeArgs, database: Option<String>) -> Result<()>
         "no backup target has this cluster's database, so the claim needs the running node: start it, and try again"
     );
 
+    let mut report = Report {
+        is_changed: false,
+        lines: Vec::new(),
+        value: json!({"owner": local.incarnation, "released_hold": false, "claimed_cluster": is_for_this_cluster}),
+    };
+    if let Some(address) = command.virtual_ip {
+        ensure!(
+            is_for_this_cluster,
+            "--virtual-ip: a claim of another cluster's database does not include the virtual IP"
+        );
+        report.is_changed |= set_virtual_ip(node, &local, address).await.context("--virtual-ip")?;
+    }
+    if let Some(backups) = &backups {
+        backups.execute(&local, &mut report).await?;
+    }
     if is_for_this_cluster {
-        if is_running && local.is_copy {
-            local.admin()?.propose(UNCLAIMED.clear()).await?;
-        }
-        lines.push(describe_roles(&config, is_running));
-        let former_owner = value["former_owner"].as_str();
-        if local.is_copy && former_owner.is_none_or(|former| former == local.incarnation) {
-            lines.push(UNSEEN_CLAIM_WARNING.into());
-        }
+        let former_owner = backups.and_then(|backups| backups.previous_owner);
+        claim_cluster(&config, &local, former_owner.as_deref(), &mut report).await?;
     }
-    value["claimed_cluster"] = json!(is_for_this_cluster);
     if is_own_database && local.is_held() {
-        if is_running {
-            hold::end(&config, &local).await?;
-            lines.push("the held work is released".into());
-        } else {
-            lines.push("the held work is released when this node starts".into());
-        }
-        value["released_hold"] = json!(true);
+        release_hold(&config, &local, &mut report).await?;
     }
-    node.print_result(&value, &lines.join("\n"));
+    if let Some(address) = command.virtual_ip.or(config.virtual_ip.address)
+        && is_for_this_cluster
+    {
+        report_virtual_ip(&config, address, is_running, &mut report).await;
+    }
+    report.value["changed"] = json!(report.is_changed);
+    node.print_result(&report.value, &report.lines.join("\n"));
     Ok(())
 }
 
-/// Names what the claim gives the cluster apart from the backups.
-fn describe_roles(config: &NodeConfig, is_running: bool) -> String {
-    let address = config
-        .virtual_ip
-        .address
-        .map(|address| format!("holds the virtual IP {address}, "));
-    let time = if is_running { "now" } else { "from its next start" };
-    format!(
-        "this cluster {time} {}serves the agents, and sends events to the cluster's webhooks ({} configured)",
-        address.unwrap_or_default(),
-        config.status_api.webhooks.len()
-    )
-}
-
-/// Takes over the backups of a database, and adds that to the report. Returns whether the database is this cluster's.
-async fn claim_backups(
+async fn claim_cluster(
     config: &NodeConfig,
     local: &LocalCluster,
-    database: Option<String>,
-    lines: &mut Vec<String>,
-    value: &mut Value,
-) -> Result<bool> {
-    let repository = configured_target(config)?.open().await?;
-    let system_id = choose_database(&repository, database, local.system_id.as_deref()).await?;
-    let owner = &local.incarnation;
-    let previous_owner = repository.owner(&system_id).await?;
-    let other_owner = previous_owner.as_ref().filter(|previous| *previous != owner);
-    let is_own_database = local.system_id.as_ref() == Some(&system_id);
-    let hold = local.hold.as_ref().filter(|_| is_own_database);
-    let released = hold.map(|hold| hold.id.as_str());
-    let is_running = local.admin.is_some();
-
-    let mut newer_writes = None;
-    let mut taken_timeline = None;
-    // With an external database, the leader moves to a new timeline by itself.
-    let has_wal = is_own_database && config.external_database.is_none();
-    if has_wal && (other_owner.is_some() || repository.listing(&system_id).await?.highest_timeline() > local.timeline) {
-        let claimant = Claimant {
-            system_id: &system_id,
-            owner,
-            timeline: local.timeline,
-            origin: local.origin.as_ref(),
-        };
-        newer_writes = repository.newer_writes(claimant).await?;
-        repository
-            .take_over(&system_id, &unfinished_owner(owner), released)
-            .await?;
-        taken_timeline = repository.finish_claim(claimant).await?;
-        if is_running {
-            wait_until_owner(&repository, claimant).await?;
-        }
-    } else {
-        repository.take_over(&system_id, owner, released).await?;
+    former_owner: Option<&str>,
+    report: &mut Report,
+) -> Result<()> {
+    if let Some(admin) = local.admin.as_ref().filter(|_| local.is_copy) {
+        admin.propose(UNCLAIMED.clear()).await?;
     }
-
-    let others = match other_owner {
-        Some(other) if *other == unfinished_owner(owner) => "an earlier claim was unfinished".to_owned(),
-        Some(other) => format!("cluster {other} can only read them"),
-        None if previous_owner.is_some() => "it had them before too".to_owned(),
-        None => "they had no other owner".to_owned(),
+    report.is_changed |= local.is_copy;
+    let time = match local.admin {
+        Some(_) => "now",
+        None => "from its next start",
     };
-    lines.push(format!(
-        "this cluster now owns the backups of database {system_id}; {others}"
+    report.lines.push(format!(
+        "this cluster {time} serves the agents, and sends events to the cluster's webhooks ({} configured)",
+        config.status_api.webhooks.len()
     ));
-    if let Some(taken) = taken_timeline {
-        let has_backup = is_running && wait_for_backup(&repository, &system_id, taken).await?;
-        let backup = match has_backup {
-            true => "it has created a new backup",
-            false => "its writes can be restored only once it has created a new backup, which it does automatically",
-        };
-        lines.push(format!(
-            "the target already has timeline {taken}, so this cluster uses a higher one; {backup}"
-        ));
+    if local.is_copy && former_owner.is_none_or(|former| former == local.incarnation) {
+        report.lines.push(UNSEEN_CLAIM_WARNING.into());
     }
-    lines.extend(newer_writes.map(|newer| describe_newer_writes(newer, local.origin.as_ref())));
-    value["system_id"] = json!(system_id);
-    value["former_owner"] = json!(previous_owner);
-    value["above_timeline"] = json!(taken_timeline);
-    value["newer_writes"] = json!(newer_writes.map(|newer| json!({"timeline": newer.timeline, "until": newer.until})));
-    Ok(is_own_database)
+    Ok(())
+}
+
+async fn release_hold(config: &NodeConfig, local: &LocalCluster, report: &mut Report) -> Result<()> {
+    if local.admin.is_some() {
+        hold::end(config, local).await?;
+        report.lines.push("the held work is released".into());
+    } else {
+        report.lines.push("the held work is released when this node starts".into());
+    }
+    report.is_changed = true;
+    report.value["released_hold"] = json!(true);
+    Ok(())
+}
+
+/// The takeover of one database's backups.
+struct BackupClaim {
+    repository: BackupRepository,
+    system_id: String,
+    previous_owner: Option<String>,
+    is_own_database: bool,
+    /// Whether the target may have WAL that this cluster lacks, so that the database may need a higher timeline.
+    has_foreign_wal: bool,
+    newer_writes: Option<NewerWrites>,
+}
+
+impl BackupClaim {
+    /// Reads the target, and refuses to give up its newer writes without the operator's consent.
+    async fn prepare(command: &ClaimCommand, config: &NodeConfig, local: &LocalCluster) -> Result<Self> {
+        let repository = configured_target(config)?.open().await?;
+        let system_id = choose_database(&repository, command.database.clone(), local.system_id.as_deref()).await?;
+        let previous_owner = repository.owner(&system_id).await?;
+        let has_other_owner = previous_owner.as_ref().is_some_and(|owner| *owner != local.incarnation);
+        let is_own_database = local.system_id.as_ref() == Some(&system_id);
+        // With an external database, the leader moves to a new timeline by itself.
+        let has_wal = is_own_database && config.external_database.is_none();
+        let has_foreign_wal =
+            has_wal && (has_other_owner || repository.listing(&system_id).await?.highest_timeline() > local.timeline);
+        let mut newer_writes = None;
+        if has_foreign_wal {
+            newer_writes = repository.newer_writes(claimant(&system_id, local)).await?;
+        }
+        // An unfinished claim has passed this check, and has already stopped the other cluster.
+        let is_unfinished = previous_owner == Some(unfinished_owner(&local.incarnation));
+        if let Some(newer) = newer_writes.filter(|_| !command.discard_archived_writes && !is_unfinished) {
+            bail!(
+                "nothing was changed, because {}. To keep them, stop the other cluster, and run `conclave backup \
+                 restore` with an empty data_dir. To claim without them, add --discard-archived-writes",
+                describe_newer_writes(newer, local.origin.as_ref())
+            );
+        }
+        Ok(Self {
+            repository,
+            system_id,
+            previous_owner,
+            is_own_database,
+            has_foreign_wal,
+            newer_writes,
+        })
+    }
+
+    async fn execute(&self, local: &LocalCluster, report: &mut Report) -> Result<()> {
+        let system_id = &self.system_id;
+        let taken_timeline = self.take_over(local).await?;
+        let others = match &self.previous_owner {
+            Some(owner) if *owner == local.incarnation => "it had them before too".to_owned(),
+            Some(owner) if *owner == unfinished_owner(&local.incarnation) => {
+                "an earlier claim was unfinished".to_owned()
+            }
+            Some(owner) => format!("cluster {owner} can only read them"),
+            None => "they had no other owner".to_owned(),
+        };
+        report.lines.push(format!(
+            "this cluster now owns the backups of database {system_id}; {others}"
+        ));
+        if let Some(taken) = taken_timeline {
+            let has_backup = local.admin.is_some() && wait_for_backup(&self.repository, system_id, taken).await?;
+            let backup = match has_backup {
+                true => "it has created a new backup",
+                false => "its writes can be restored only once it has created a new backup, which it does automatically",
+            };
+            report.lines.push(format!(
+                "the target already has timeline {taken}, so this cluster uses a higher one; {backup}"
+            ));
+        }
+        if let Some(newer) = self.newer_writes {
+            report.lines.push(format!(
+                "warning: {}. Until their backup is pruned, `conclave backup restore --timeline {}` restores them",
+                describe_newer_writes(newer, local.origin.as_ref()),
+                newer.timeline
+            ));
+        }
+        report.is_changed |= self.has_foreign_wal || self.previous_owner.as_ref() != Some(&local.incarnation);
+        let newer_writes = self.newer_writes.map(|newer| json!({"timeline": newer.timeline, "until": newer.until}));
+        report.value["system_id"] = json!(system_id);
+        report.value["former_owner"] = json!(self.previous_owner);
+        report.value["above_timeline"] = json!(taken_timeline);
+        report.value["newer_writes"] = json!(newer_writes);
+        Ok(())
+    }
+
+    /// Writes the claim. Returns the timeline above which the database has to move, if there is one.
+    async fn take_over(&self, local: &LocalCluster) -> Result<Option<u32>> {
+        let repository = &self.repository;
+        let system_id = &self.system_id;
+        let hold = local.hold.as_ref().filter(|_| self.is_own_database);
+        let released = hold.map(|hold| hold.id.as_str());
+        if !self.has_foreign_wal {
+            repository.take_over(system_id, &local.incarnation, released).await?;
+            return Ok(None);
+        }
+        let claimant = claimant(system_id, local);
+        let unfinished = unfinished_owner(&local.incarnation);
+        repository.take_over(system_id, &unfinished, released).await?;
+        let taken_timeline = repository.finish_claim(claimant).await?;
+        if local.admin.is_some() {
+            wait_until_owner(repository, claimant).await?;
+        }
+        Ok(taken_timeline)
+    }
+}
+
+fn claimant<'a>(system_id: &'a str, local: &'a LocalCluster) -> Claimant<'a> {
+    Claimant {
+        system_id,
+        owner: &local.incarnation,
+        timeline: local.timeline,
+        origin: local.origin.as_ref(),
+    }
 }
 
 async fn wait_until_owner(repository: &BackupRepository, claimant: Claimant<'_>) -> Result<()> {
@@ -181,8 +283,5 @@ fn describe_newer_writes(newer: NewerWrites, origin: Option<&RestoreOrigin>) -> 
         Some(last_commit) => format!("This cluster was restored only up to {last_commit:.0}"),
         None => "This cluster is not known to have them".to_owned(),
     };
-    format!(
-        "warning: the target has newer writes on timeline {timeline}{until}. {comparison}. Until their backup is \
-         pruned, `conclave backup restore --timeline {timeline}` restores them"
-    )
+    format!("the backup target has newer writes on timeline {timeline}{until}. {comparison}")
 }

@@ -4,6 +4,7 @@
 //! the remedy), and 2 for incorrect usage.
 
 mod claim;
+mod claim_virtual_ip;
 mod configure;
 mod create;
 mod hold;
@@ -75,13 +76,8 @@ pub(crate) enum BackupCommand {
     ///
     /// It takes over the backup target, the virtual IP, the agents and the cluster's webhooks, and releases the held
     /// work. If the other cluster still runs and reaches the target, it gives them up.
-    Claim {
-        #[command(flatten)]
-        node: NodeArgs,
-        /// System identifier of the database [default: this cluster's].
-        #[arg(long)]
-        database: Option<String>,
-    },
+    #[command(after_help = "Example:\n  conclave backup claim --virtual-ip 198.51.100.10")]
+    Claim(claim::ClaimCommand),
     /// Restore the database, the files and the cluster state on this stopped or new node.
     ///
     /// The node becomes a single-node cluster, and is held. On a new machine, configure `backup.target` and
@@ -119,7 +115,7 @@ pub(crate) async fn run(command: BackupCommand) -> Result<ExitCode> {
         BackupCommand::Configure(command) => configure::run(*command).await?,
         BackupCommand::List(node) => list::run(&node).await?,
         BackupCommand::Prune(command) => prune::run(command).await?,
-        BackupCommand::Claim { node, database } => claim::run(&node, database).await?,
+        BackupCommand::Claim(command) => claim::run(command).await?,
         BackupCommand::Verify(command) => verify::run(command).await?,
         BackupCommand::Restore(command) => restore::run(command).await?,
         BackupCommand::Hold(command) => hold::run(command).await?,

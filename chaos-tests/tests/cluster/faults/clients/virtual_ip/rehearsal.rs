@@ -65,13 +65,15 @@ async fn check(hosts: &Hosts) {
     production.cluster.start(1).await.unwrap();
     wait_for_holder(hosts, 1).await;
 
-    run(&copy, "backup claim");
+    let claim = ["backup", "claim", "--discard-archived-writes"];
+    let claimed = copy.conclave(1, &claim).unwrap_or_else(|error| copy.fail(&error));
+    assert_eq!(claimed["virtual_ip"]["holder"], "node1", "{claimed}");
     production.wait_for_cause(1, "cluster_unclaimed").await;
     wait_for_holder(hosts, 2).await;
     assert!(copy.is_ready(1).await && !production.is_ready(1).await);
     // A claim that was a mistake is undone in the same way.
     copy.cluster.down(false, &Quiet).await.unwrap();
-    run(&production, "backup claim");
+    run(&production, "backup claim --discard-archived-writes");
     wait_for_holder(hosts, 1).await;
 
     // The copy was stopped as the production cluster, and must not take the free address when it returns.

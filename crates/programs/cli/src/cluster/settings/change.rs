@@ -106,6 +106,11 @@ impl<'a> Change<'a> {
         self.settings.set(name, value, &read_source)
     }
 
+    /// Makes the validation name the agents that the change cuts off, instead of refusing it.
+    pub(crate) fn allow_stranded_agents(&mut self) {
+        self.agents.strand_agents = true;
+    }
+
     /// Removes a key, or all keys of a section.
     pub(crate) fn unset(&mut self, name: &str) -> Result<()> {
         if !Key::within(name).any(|key| key.scope.is_cluster) {
