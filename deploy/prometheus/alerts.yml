@@ -145,12 +145,12 @@ groups:
           description: "The console's Overview page shows the causes."
 
       - alert: ConclaveAgentsNonresponsive
-        expr: max by (job) (conclave_agents{state="nonresponsive"}) > 0
+        expr: sum by (job) (max by (job, state) (conclave_agents{state=~"nonresponsive|restored"})) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} agents of {{ $labels.job }} do not respond"
-          description: "GET /api/v3.1/agents?state=nonresponsive&_all_tenants=true lists them."
+          description: "GET /api/v3.1/agents?state=nonresponsive&state=restored&_all_tenants=true lists them."
 
       - alert: ConclaveHealsHeld
         expr: max by (job) (conclave_policies{state="held"}) > 0

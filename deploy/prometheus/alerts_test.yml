@@ -183,6 +183,20 @@ tests:
         eval_time: 6m
         exp_samples: [{labels: '{alertname="ConclaveAgentsNonresponsive"}', value: 1}]
 
+  - name: agents have not returned after a restore
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_agents{job="conclave", instance="a", state="restored"}'
+        values: 1x40
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{alertname="ConclaveAgentsNonresponsive"}', value: 1}]
+
   - name: policies are held
     interval: 1m
     input_series:

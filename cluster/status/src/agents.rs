@@ -80,7 +80,7 @@ pub(crate) fn replacement_waits(old: &str, agents: &AgentList) -> Option<Cause> 
         agents.describe()
     );
     let remedy = format!(
-        "Start the hosts of these agents, and let them reach the new node. To continue without them, run `conclave \
+        "Start the hosts of these agents, and wait for their next heartbeat. To continue without them, run `conclave \
          cluster remove {old} --strand-agents` on another node."
     );
     Some(Cause {

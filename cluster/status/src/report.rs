@@ -7,13 +7,13 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{CauseCode, MissingAgents};
 use crate::details::{
     ArchiveDetails, BrokerDetails, CertificateDetails, ConfigurationDetails, DiskDetails, ExecutorDetails,
     FilesDetails, LinkDetails, ManagedPostgres, MetricsDetails, Optional, PostgresDetails, RaftDetails,
     RequestsDetails, SecretsDetails, ServerDetails, StoreDetails, TasksDetails, VirtualIpDetails,
 };
 use crate::rolling_restart::RollingRestart;
+use crate::{CauseCode, MissingAgents};
 
 /// The code and the description of a component's problem.
 pub type Problem = (CauseCode, String);

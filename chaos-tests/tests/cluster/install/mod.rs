@@ -12,5 +12,6 @@ mod proxy;
 mod released;
 mod retention;
 mod rollback;
+mod second_site;
 mod tracing;
 mod upgrades;

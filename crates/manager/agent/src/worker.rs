@@ -136,7 +136,10 @@ pub(crate) fn ordered_hosts(queue: &str, cluster: &ClusterEndpoints) -> Vec<Stri
     let mut ordered_hosts = cluster.rest_host.clone();
     ordered_hosts.sort_by_cached_key(|host| {
         let is_fallback = cluster.fallback_host.as_ref() == Some(host);
-        (is_fallback, conclave_net::sha256_hex(format!("{queue}{host}").as_bytes()))
+        (
+            is_fallback,
+            conclave_net::sha256_hex(format!("{queue}{host}").as_bytes()),
+        )
     });
     ordered_hosts
 }

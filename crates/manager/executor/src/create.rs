@@ -110,7 +110,10 @@ impl Executor {
     }
 
     async fn has_no_agents(&self, deployment: &WritableResource<DeploymentId>) -> Result<bool, StartError> {
-        let rows = self.store().deployment_rows_get(deployment.tenant(), deployment.id()).await?;
+        let rows = self
+            .store()
+            .deployment_rows_get(deployment.tenant(), deployment.id())
+            .await?;
         // The execution itself reports rows that cannot be decoded.
         Ok(stored_topology(&rows).is_ok_and(|topology| !topology.has_agents()))
     }

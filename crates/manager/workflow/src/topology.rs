@@ -224,7 +224,10 @@ impl Topology {
 
     /// Returns whether any host has an agent, or gets one when it is installed.
     pub fn has_agents(&self) -> bool {
-        let mut methods = self.instances.iter().filter_map(|instance| self.install_method(&instance.id));
+        let mut methods = self
+            .instances
+            .iter()
+            .filter_map(|instance| self.install_method(&instance.id));
         methods.any(|method| method != "none")
     }
 

@@ -242,7 +242,10 @@ async fn check_returning_original(production: &Production) {
     assert_fails(test, 1, &["backup", "claim"], "--discard-archived-writes");
     assert_eq!(std::fs::read(production.claim_file()).unwrap(), claim_of_copy);
     let claimed = run(test, 1, &["backup", "claim", "--discard-archived-writes"]);
-    assert!(claimed["released_hold"] == true && claimed["changed"] == true, "{claimed}");
+    assert!(
+        claimed["released_hold"] == true && claimed["changed"] == true,
+        "{claimed}"
+    );
     assert_eq!(run(test, 1, &["backup", "claim"])["changed"], false);
     for execution in [&requested, &production.running[0]] {
         assert!(Scripted::finish(&api.0, execution).await.succeeded);

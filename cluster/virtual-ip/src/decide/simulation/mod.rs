@@ -279,7 +279,12 @@ fn the_virtual_ip_settles_on_the_best_node_after_random_faults() {
 fn planned_moves_of_the_virtual_ip_cut_no_request() {
     conclave_testkit_simulation::run_seeds(20, |seed| {
         let mut world = World::new(seed);
-        for eligibility in [Eligibility::Ready, Eligibility::NoBroker, Eligibility::Drained, Eligibility::Stopping] {
+        for eligibility in [
+            Eligibility::Ready,
+            Eligibility::NoBroker,
+            Eligibility::Drained,
+            Eligibility::Stopping,
+        ] {
             let holder = world.holders()[0];
             let length = Duration::from_secs(world.random.random_range(1..20));
             world.send_request(length);

@@ -124,7 +124,9 @@ async fn release_hold(config: &NodeConfig, local: &LocalCluster, report: &mut Re
         hold::end(config, local).await?;
         report.lines.push("the held work is released".into());
     } else {
-        report.lines.push("the held work is released when this node starts".into());
+        report
+            .lines
+            .push("the held work is released when this node starts".into());
     }
     report.is_changed = true;
     report.value["released_hold"] = json!(true);
@@ -195,7 +197,9 @@ impl BackupClaim {
             let has_backup = local.admin.is_some() && wait_for_backup(&self.repository, system_id, taken).await?;
             let backup = match has_backup {
                 true => "it has created a new backup",
-                false => "its writes can be restored only once it has created a new backup, which it does automatically",
+                false => {
+                    "its writes can be restored only once it has created a new backup, which it does automatically"
+                }
             };
             report.lines.push(format!(
                 "the target already has timeline {taken}, so this cluster uses a higher one; {backup}"
@@ -209,7 +213,9 @@ impl BackupClaim {
             ));
         }
         report.is_changed |= self.has_foreign_wal || self.previous_owner.as_ref() != Some(&local.incarnation);
-        let newer_writes = self.newer_writes.map(|newer| json!({"timeline": newer.timeline, "until": newer.until}));
+        let newer_writes = self
+            .newer_writes
+            .map(|newer| json!({"timeline": newer.timeline, "until": newer.until}));
         report.value["system_id"] = json!(system_id);
         report.value["former_owner"] = json!(self.previous_owner);
         report.value["above_timeline"] = json!(taken_timeline);

@@ -87,14 +87,21 @@ async fn wait_for_holder(config: &NodeConfig, address: IpAddr) -> Result<Virtual
 
 /// A conflict does not count, because the other machine may be about to give the address up.
 fn can_no_node_hold(status: &ClusterStatus) -> bool {
-    let has_conflict = status.causes.iter().any(|cause| cause.code == CauseCode::VirtualIpConflict);
+    let has_conflict = status
+        .causes
+        .iter()
+        .any(|cause| cause.code == CauseCode::VirtualIpConflict);
     let mut details = status.reports().map(NodeReport::virtual_ip);
     !has_conflict && details.all(|details| details.is_some_and(|details| details.eligibility == Eligibility::Unable))
 }
 
 fn describe_obstacles(status: &ClusterStatus) -> String {
-    let is_obstacle =
-        |cause: &&Cause| matches!(cause.code, CauseCode::VirtualIpUnavailable | CauseCode::VirtualIpConflict);
+    let is_obstacle = |cause: &&Cause| {
+        matches!(
+            cause.code,
+            CauseCode::VirtualIpUnavailable | CauseCode::VirtualIpConflict
+        )
+    };
     match status.causes.iter().find(is_obstacle) {
         Some(cause) => format!("{}: {}", cause.what, cause.why),
         None => "check `conclave status`".to_owned(),
