@@ -1,4 +1,4 @@
-# Scrapes a three-node cluster. Replace the addresses, and copy the cluster's ca.pem and alerts.yml next to this file.
+# Scrapes all nodes of a cluster. Replace the address, and copy the cluster's ca.pem and alerts.yml next to this file.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -12,5 +12,9 @@ scrape_configs:
     scheme: https
     tls_config:
       ca_file: ca.pem
-    static_configs:
-      - targets: [192.0.2.11:8500, 192.0.2.12:8500, 192.0.2.13:8500]
+    # The cluster lists its current nodes. Use the virtual IP or the load balancer, which outlives every node.
+    http_sd_configs:
+      - url: https://192.0.2.10:8500/v1/cluster/prometheus-targets
+        refresh_interval: 15s
+        tls_config:
+          ca_file: ca.pem

@@ -12,6 +12,7 @@ mod feed;
 mod history;
 mod metrics;
 mod peer_reports;
+mod prometheus_targets;
 mod records;
 #[cfg(test)]
 mod reference;

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use crate::ClusterEvent;
 use crate::history::{EventKind, HistoryEvent, HistoryPage};
+use crate::prometheus_targets::TargetGroup;
 use crate::router::{LeaderCheck, Readiness};
 
 fn assert_up_to_date(relative_path: &str, expected: &str) {
@@ -249,6 +250,11 @@ fn openapi() -> Value {
         items: vec![recorded.clone()],
         last_id: 41,
     };
+    let target = TargetGroup::new(
+        "51de3e69-1198-4921-8b72-e703d7ba2fee",
+        "node1",
+        "192.0.2.11:8500".into(),
+    );
     let paths = json!({
         "/v1/cluster/status": get("getStatus", "Get the health of the cluster and of every node", &[],
             json!({"200": response(generator, "The status, also during an outage.", &status)})),
@@ -275,6 +281,10 @@ fn openapi() -> Value {
             json!({"200": response(generator, "The signed report.", &example_signed_drill()), "404": not_found})),
         "/v1/cluster/drills/{id}/report.html": get("getDrillPage", "Get a drill report as a page", &[&drill_id],
             json!({"200": text("A self-contained page.", "text/html", "<!DOCTYPE html>"), "404": not_found})),
+        "/v1/cluster/prometheus-targets": get("listPrometheusTargets", "List the nodes for `http_sd`", &[], json!({
+            "200": response(generator, "One target group for each node.", &vec![target]),
+            "503": text("The node is still joining.", "text/plain", "this node does not know the members"),
+        })),
         "/health/live": get("checkLive", "Check that the manager responds", &[],
             json!({"200": text("The manager is running.", "text/plain", "live")})),
         "/health/ready": get("checkReady", "Check that this node can serve clients", &[], json!({

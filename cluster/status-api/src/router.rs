@@ -29,6 +29,10 @@ pub(crate) fn router(api: StatusApi) -> Router {
         .route("/v1/cluster/nodes", get(cluster_nodes))
         .route("/v1/cluster/events", get(events))
         .route("/v1/cluster/availability", get(crate::availability::availability))
+        .route(
+            "/v1/cluster/prometheus-targets",
+            get(crate::prometheus_targets::targets),
+        )
         .route("/v1/cluster/openapi.json", get(openapi))
         .route("/health/live", get(|| async { "live" }))
         .route("/health/ready", get(ready))

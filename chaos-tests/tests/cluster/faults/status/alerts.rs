@@ -19,7 +19,7 @@ fn start_prometheus(test: &TestCluster) -> tokio::process::Child {
     std::fs::create_dir(&dir).unwrap();
     let shipped = |name| std::fs::read_to_string(package_dir().join("../deploy/prometheus").join(name)).unwrap();
     let config = shipped("prometheus.yml")
-        .replace("192.0.2.", "10.77.0.")
+        .replace("192.0.2.10", &test.cluster.node(1).address)
         .replace("15s", "2s");
     let rules = shipped("alerts.yml").replace("26 * 3600", "2");
     let rules: Vec<&str> = rules.lines().filter(|line| !line.trim().starts_with("for:")).collect();
