@@ -20,7 +20,10 @@ use crate::backup::{
 use crate::configuration::{NodeRetention, StoredConfiguration};
 use crate::consul::NamedToken;
 use crate::database_identity::{DatabaseAcceptance, DatabaseToken};
-use crate::{ClientFacingCa, ClusterState, Command, JoinAttempt, MemberGeneration, NodeCondition, NodeId, NodeMove};
+use crate::{
+    ClientFacingCa, ClusterState, Command, JoinAttempt, MemberGeneration, NodeCondition, NodeId, NodeMove,
+    StoredReusableToken,
+};
 
 /// The password hash of the first administrator.
 pub const ADMIN_PASSWORD_HASH: Setting<String> = Setting::new("admin_password_hash");
@@ -44,6 +47,8 @@ pub const NODE_NETWORKS: SettingFamily<BTreeMap<String, String>> = SettingFamily
 pub const NODE_MAC_ADDRESSES: SettingFamily<BTreeSet<String>> = SettingFamily::new("virtual_ip.mac_addresses.");
 /// The latest join request with a valid token, by node name.
 pub const JOIN_ATTEMPT: SettingFamily<JoinAttempt> = SettingFamily::new("history.join_attempt.");
+/// The reusable join tokens, by ID. A revoked one stays as null.
+pub const REUSABLE_TOKEN: SettingFamily<StoredReusableToken> = SettingFamily::new("join_token.");
 /// Whether each node has yet to copy the files after its join.
 pub const COPYING_FILES: SettingFamily<bool> = SettingFamily::new("members.copying_files.");
 /// The node that each node has joined to replace.
@@ -336,6 +341,11 @@ impl ClusterState {
         setting.decode(self.settings().get(setting.key()))
     }
 
+    /// Returns whether a setting has been reset to absent, as opposed to never having been stored.
+    pub fn is_cleared<T>(&self, setting: &Setting<T>) -> bool {
+        self.settings().get(setting.key()).is_some_and(Value::is_null)
+    }
+
     /// Returns the value of a setting for a caller that must go on without it. The setting must be one that
     /// [`Self::setting_errors`] checks, so that the status reports a value that cannot be decoded.
     pub fn setting_or_default<T: DeserializeOwned + Default>(&self, setting: &Setting<T>) -> T {
@@ -386,6 +396,7 @@ impl ClusterState {
             .filter_map(|key| key.strip_prefix(POSTGRES_PARAMETER.prefix));
         errors.extend(parameters.map(|name| self.setting(&POSTGRES_PARAMETER.of(name)).err()));
         errors.extend(self.consul_tokens().into_values().map(Result::err));
+        errors.push(self.reusable_tokens().err());
         errors.into_iter().flatten().collect()
     }
 

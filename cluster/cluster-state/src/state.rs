@@ -7,7 +7,7 @@ use crate::consul::ConsulState;
 use crate::data_nodes::DATA_NODES_SINCE;
 use crate::database::DatabaseState;
 use crate::files::Manifest;
-use crate::settings::{COPYING_FILES, LEAVING_NODE};
+use crate::settings::{COPYING_FILES, LEAVING_NODE, REUSABLE_TOKEN};
 use crate::{
     Command, JoinToken, NodeId, NodeMove, NodePorts, NodeRecord, Proposal, Rejection, RequestId, Response, TokenId,
 };
@@ -313,6 +313,9 @@ impl ClusterState {
             return false;
         }
         let lost: Vec<NodeId> = self.nodes.keys().copied().filter(|id| *id != me).collect();
+        if !lost.is_empty() {
+            self.forget_reusable_tokens();
+        }
         for id in lost {
             if let Some(record) = self.nodes.remove(&id) {
                 self.consul.member_left(index, &record.name);
@@ -377,8 +380,18 @@ impl ClusterState {
             }
         }
         self.tokens = OrdMap::new();
+        self.forget_reusable_tokens();
         self.database = DatabaseState::default();
         self.add_node(index, name, address, ports, at)
+    }
+
+    /// Removes the reusable tokens from a state that may lack their revocation. An operator can add them again.
+    fn forget_reusable_tokens(&mut self) {
+        for (key, value) in self.settings.clone() {
+            if key.starts_with(REUSABLE_TOKEN.prefix()) && !value.is_null() {
+                self.settings.remove(&key);
+            }
+        }
     }
 
     /// Checks that a join token is valid at time `at`.
@@ -457,6 +470,23 @@ mod tests {
         assert_eq!((config.epoch, config.primary, config.timeline), (10, NodeId(4), 8));
         assert_eq!((state.database.last_epoch, state.database.last_timeline), (10, 8));
         assert_eq!(state.database.system_id.as_deref(), Some("77"));
+    }
+
+    #[test]
+    fn restored_state_forgets_reusable_tokens_and_keeps_their_revocations() {
+        let stored = crate::StoredReusableToken {
+            secret_hash: String::new(),
+            sealed_proof_key: String::new(),
+            created_at: jiff::Timestamp::UNIX_EPOCH,
+        };
+        let mut state = ClusterState::default();
+        state.settings.extend([REUSABLE_TOKEN.of("valid").entry(&stored)]);
+        state.put_setting(1, REUSABLE_TOKEN.of("revoked").key().into(), serde_json::Value::Null);
+        assert_eq!(state.reusable_tokens().unwrap().len(), 1);
+        state.forget_reusable_tokens();
+        assert!(state.reusable_tokens().unwrap().is_empty());
+        assert!(state.is_cleared(&REUSABLE_TOKEN.of("revoked")));
+        assert!(!state.is_cleared(&REUSABLE_TOKEN.of("valid")));
     }
 
     #[test]

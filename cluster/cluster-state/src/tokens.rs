@@ -1,8 +1,10 @@
-//! One-time tokens that let a node join.
+//! The tokens that let a node join.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::settings::{JOIN_ATTEMPT, NODE_RETENTION, SettingError};
+use crate::settings::{JOIN_ATTEMPT, NODE_RETENTION, REUSABLE_TOKEN, SettingError};
 use crate::{ClusterState, NodeId, NodeRecord};
 
 /// The first cluster version in which every node has recorded its start.
@@ -13,7 +15,30 @@ const START_RECORDS_SINCE: u32 = 5;
 #[serde(transparent)]
 pub struct TokenId(pub String);
 
-/// A join token as stored in the cluster state. Only the token's bearer knows the secret.
+impl TokenId {
+    /// Returns the ID of a ticket: the one-time token that a member creates for a request with this reusable token. No
+    /// request can present such an ID.
+    pub fn ticket(&self, request_hash: &str) -> Self {
+        Self(format!("{}/{request_hash:.16}", self.0))
+    }
+
+    /// Returns the ID of the reusable token, if this is one of its tickets.
+    pub fn ticket_of(&self) -> Option<&str> {
+        self.0.split_once('/').map(|(reusable, _)| reusable)
+    }
+}
+
+/// A reusable join token as stored in the cluster state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredReusableToken {
+    /// The hex-encoded SHA-256 hash of the secret that a joining node derives from the token.
+    pub secret_hash: String,
+    /// The key with which members prove that they know the token, encrypted with the cluster key, in Base64.
+    pub sealed_proof_key: String,
+    pub created_at: jiff::Timestamp,
+}
+
+/// A one-time join token as stored in the cluster state. Only the token's bearer knows the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
     pub id: TokenId,
@@ -34,6 +59,22 @@ pub struct JoinAttempt {
 }
 
 impl ClusterState {
+    /// Returns the reusable join tokens that have not been revoked, by ID.
+    ///
+    /// # Errors
+    /// Fails if one cannot be decoded.
+    pub fn reusable_tokens(&self) -> Result<BTreeMap<String, StoredReusableToken>, SettingError> {
+        let prefix = REUSABLE_TOKEN.prefix();
+        let mut tokens = BTreeMap::new();
+        for (key, _) in self.settings().range(prefix.to_owned()..) {
+            let Some(id) = key.strip_prefix(prefix) else { break };
+            if let Some(stored) = self.setting(&REUSABLE_TOKEN.of(id))? {
+                tokens.insert(id.to_owned(), stored);
+            }
+        }
+        Ok(tokens)
+    }
+
     /// Returns whether a node is known never to have run. Each manager records its retention settings at its start.
     pub fn has_never_started(&self, node: NodeId) -> bool {
         self.cluster_version() >= START_RECORDS_SINCE && !self.settings().contains_key(NODE_RETENTION.of(node).key())

@@ -4,9 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::settings::{CONFIGURATION, JOIN_ATTEMPT, REPLACED_NODE};
+use conclave_cluster_state::settings::{CONFIGURATION, JOIN_ATTEMPT, REPLACED_NODE, REUSABLE_TOKEN};
 use conclave_cluster_state::{
-    ClusterState, Command, JoinAttempt, NodeId, NodePorts, NodeRecord, Rejection, Response, TokenId,
+    ClusterState, Command, JoinAttempt, JoinToken, NodeId, NodePorts, NodeRecord, Rejection, Response,
+    StoredReusableToken, TokenId,
 };
 use conclave_net::{JoinSecret, sha256_hex};
 use conclave_proto::consensus::{JoinRequest, JoinResponse};
@@ -15,11 +16,11 @@ use tonic::Status;
 
 use crate::key_generations::NodeCertificates;
 use crate::server::{Service, internal};
-use crate::{ConsensusError, replacement};
+use crate::{ConsensusError, replacement, reusable_tokens};
 
 /// Timeout for a join request to obtain the current state from the leader. A member that has just joined does not know
 /// the leader yet.
-const STATE_READ_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const STATE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Service {
     /// Validates a join request, assigns the node ID and signs the node's certificates. A follower forwards the command
@@ -44,7 +45,14 @@ impl Service {
             .unfinished_join(&request.node_name, &request_hash, clock::now())
             .map_err(internal)?;
         let registered = unfinished.filter(|node| node.address == request.address && node.ports == ports);
-        if registered.is_none() {
+        let reusable = state.setting(&REUSABLE_TOKEN.of(&id.0)).map_err(internal)?;
+        if reusable
+            .as_ref()
+            .is_some_and(|stored| stored.secret_hash != secret_hash)
+        {
+            return Err(unauthenticated(&Rejection::WrongSecret(id.0)));
+        }
+        if registered.is_none() && reusable.is_none() {
             let checked = state.check_token(&id, &secret_hash, clock::now());
             checked.map_err(|rejection| unauthenticated(&rejection))?;
         }
@@ -70,6 +78,10 @@ impl Service {
             }
             return self.issue_identity(&request, node.id, peer_port, replaced).await;
         }
+        if reusable.is_some() {
+            let consensus = &self.member.consensus;
+            replaced = replacement::find_predecessor(consensus, &state, &request, peer_port, replaced).await?;
+        }
         let dead = replaced.filter(|old| !old.alive);
         if let Some(running) = replaced.filter(|old| old.alive)
             && conflict([running].into_iter(), &request.node_name, &request.address, peer_port).is_some()
@@ -83,32 +95,55 @@ impl Service {
         if let Some(conflict) = conflict(staying, &request.node_name, &request.address, peer_port) {
             return Err(Status::already_exists(conflict));
         }
-        if let Some(stored) = state.tokens().get(&id) {
-            let attempt = JoinAttempt {
-                token_id: id.clone(),
-                request_hash,
-                expires_at: stored.expires_at,
-            };
-            self.commit_join_step(JOIN_ATTEMPT.of(&request.node_name).put(&attempt))
-                .await?;
-        }
+        let one_time = match &reusable {
+            Some(stored) => self.create_ticket(&id, stored, &request_hash).await?,
+            None => state.tokens().get(&id).cloned().ok_or_else(|| unknown_token(&id))?,
+        };
+        let attempt = JoinAttempt {
+            token_id: one_time.id.clone(),
+            request_hash,
+            expires_at: one_time.expires_at,
+        };
+        self.commit_join_step(JOIN_ATTEMPT.of(&request.node_name).put(&attempt))
+            .await?;
         if let Some(dead) = dead {
-            replacement::remove_dead(&self.member.consensus, dead).await?;
+            replacement::remove_dead(&self.member.consensus, dead, &request.node_name).await?;
             // The new node also takes over a replacement that the dead one had not finished.
             let predecessor = state.data_nodes().replacements.get(&dead.id).copied();
             replaced = predecessor.and_then(|id| state.nodes().get(&id));
         }
         let command = Command::RegisterNode {
-            token: id,
+            token: one_time.id,
             secret_hash,
             node_name: request.node_name.clone(),
             address: request.address.clone(),
             ports,
         };
-        match self.commit_join_step(command).await? {
-            Response::Registered(node_id) => self.issue_identity(&request, node_id, peer_port, replaced).await,
-            other => Err(internal(format!("unexpected response: {other:?}"))),
+        let node_id = match self.commit_join_step(command).await? {
+            Response::Registered(node_id) => node_id,
+            other => return Err(internal(format!("unexpected response: {other:?}"))),
+        };
+        let mut response = self.issue_identity(&request, node_id, peer_port, replaced).await?;
+        response.removed_node = dead.map(|node| node.name.clone()).unwrap_or_default();
+        Ok(response)
+    }
+
+    /// Commits the one-time token with which the state machine registers the bearer of a reusable one.
+    async fn create_ticket(
+        &self,
+        id: &TokenId,
+        stored: &StoredReusableToken,
+        request_hash: &str,
+    ) -> Result<JoinToken, Status> {
+        let ticket = reusable_tokens::ticket(id, stored, request_hash);
+        self.commit_join_step(Command::CreateToken(ticket.clone())).await?;
+        // A revocation also revokes the tickets that exist then. This check covers one that came just before.
+        let state = self.member.consensus.linearizable().await;
+        let state = state.map_err(|error| Status::unavailable(error.to_string()))?;
+        if state.is_cleared(&REUSABLE_TOKEN.of(&id.0)) {
+            return Err(unknown_token(id));
         }
+        Ok(ticket)
     }
 
     async fn commit_join_step(&self, command: Command) -> Result<Response, Status> {
@@ -155,6 +190,7 @@ impl Service {
             generations: generations.into(),
             configuration: configuration.into(),
             is_replacing: !request.replaces.is_empty(),
+            removed_node: String::new(),
         })
     }
 
@@ -171,22 +207,33 @@ impl Service {
     /// Returns a linearizable read of the state, unless the local state already proves that the token is invalid.
     async fn read_state_for_token(&self, id: &TokenId, secret_hash: &str) -> Result<Arc<ClusterState>, Status> {
         let local_state = self.member.consensus.state().borrow().clone();
-        // A new token may not have been replicated to this node yet, so an unknown token is checked with the leader.
-        // The semaphore allows one such check at a time, which limits the load from made-up tokens.
-        let _permit = match local_state.check_token(id, secret_hash, clock::now()) {
-            Ok(()) => None,
-            Err(Rejection::UnknownToken(_)) => Some(self.unknown_token_permits.acquire().await.map_err(internal)?),
-            Err(rejection) => return Err(unauthenticated(&rejection)),
-        };
+        let reusable = local_state.setting(&REUSABLE_TOKEN.of(&id.0)).map_err(internal)?;
+        if reusable.is_some_and(|stored| stored.secret_hash == secret_hash) {
+            return Ok(self.read_current_state().await);
+        }
+        match local_state.check_token(id, secret_hash, clock::now()) {
+            Ok(()) => Ok(self.read_current_state().await),
+            Err(Rejection::UnknownToken(_)) => self.read_state_for_unknown_token().await,
+            Err(rejection) => Err(unauthenticated(&rejection)),
+        }
+    }
+
+    /// A new token may not have been replicated to this node yet, so an unknown token is checked with the leader. The
+    /// semaphore allows one such check at a time, which limits the load from made-up tokens.
+    pub(crate) async fn read_state_for_unknown_token(&self) -> Result<Arc<ClusterState>, Status> {
+        let _permit = self.unknown_token_permits.acquire().await.map_err(internal)?;
+        Ok(self.read_current_state().await)
+    }
+
+    async fn read_current_state(&self) -> Arc<ClusterState> {
         let retry = Retry::with_backoff(Duration::from_millis(10), Duration::from_millis(200));
         let read = || self.member.consensus.linearizable();
-        let current_state = retry
+        retry
             .until_ok(
                 read,
                 |error| tracing::debug!(%error, "a join request is waiting for a leader"),
             )
-            .await;
-        Ok(current_state)
+            .await
     }
 }
 
@@ -210,6 +257,10 @@ fn replaced_node<'a>(
         Some(old) if is_recorded(old) => Ok(None),
         _ => replacement::find(state, &request.replaces).map(Some),
     }
+}
+
+fn unknown_token(id: &TokenId) -> Status {
+    unauthenticated(&Rejection::UnknownToken(id.0.clone()))
 }
 
 fn unauthenticated(rejection: &Rejection) -> Status {

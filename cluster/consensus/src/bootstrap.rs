@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::configuration::StoredConfiguration;
 use conclave_cluster_state::settings::CLUSTER_VERSION;
-use conclave_cluster_state::{Command, NodePorts, Proposal, RequestId, codec};
+use conclave_cluster_state::{Command, NodeId, NodePorts, Proposal, RequestId, codec};
 use conclave_net::{
     CaBundle, CertificateAuthority, ClusterKey, Credentials, JoinSecret, MemberKeys, NodeIdentity, join_channel,
     new_key_and_request,
@@ -15,12 +15,13 @@ use conclave_proto::consensus::JoinRequest;
 use conclave_proto::consensus::membership_client::MembershipClient;
 use conclave_runtime::clock;
 use conclave_types::Credential;
+use tonic::Code;
 
 use crate::join_key::JoinKey;
 use crate::{ConsensusError, older_release};
 
 /// ID of the node that bootstraps the cluster.
-const FIRST_NODE_ID: u64 = 1;
+pub const FIRST_NODE_ID: u64 = 1;
 /// Timeout for a join request. Admission commits a proposal, which an election may delay.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Before it removes a node that is down, the member has all files checked.
@@ -50,12 +51,32 @@ pub struct JoinOptions {
     pub node_name: String,
     pub address: String,
     pub ports: NodePorts,
-    /// The one-time join token.
+    /// A one-time join token, or the text of the [`JoinSecret`] that a reusable one has for this cluster.
     pub token: Credential,
     /// `host:port` of the gRPC listener of any current member.
     pub peer: String,
     /// The name of the node that this one replaces.
     pub replaces: Option<String>,
+}
+
+/// The limits within which a machine with a reusable token replaces a node.
+#[derive(Debug, Clone, Default)]
+pub struct ReplacementPolicy {
+    /// The size beyond which the cluster must not grow.
+    pub planned_nodes: Option<u8>,
+    /// How long a node at another address must have been down.
+    pub replace_after_seconds: u32,
+    /// The members that have just responded to this machine.
+    pub responding: Vec<NodeId>,
+}
+
+/// Result of joining a cluster.
+pub struct JoinedCluster {
+    pub identity: NodeIdentity,
+    /// The configuration keys that the cluster stores.
+    pub configuration: Option<StoredConfiguration>,
+    /// The name of the dead node that the cluster has removed for this one.
+    pub removed_node: Option<String>,
 }
 
 /// Returns the directory in which a node's identity is stored.
@@ -85,22 +106,14 @@ pub fn bootstrap_cluster_with_key(
     cluster_key: ClusterKey,
 ) -> Result<BootstrappedCluster, ConsensusError> {
     ensure_no_identity(&options.data_dir)?;
-    let cluster_id = uuid::Uuid::new_v4().to_string();
-    let authority = CertificateAuthority::create(&cluster_id)?;
-    let (key_pem, request) = new_key_and_request(&options.node_name)?;
-    let certificate_pem = authority.sign(
-        &request,
-        &cluster_id,
-        FIRST_NODE_ID,
-        &options.node_name,
-        &options.address,
-    )?;
+    let (identity, authority) = first_identity(&options.node_name, &options.address, cluster_key)?;
+    let cluster_id = identity.cluster_id.clone();
     let mut settings = BTreeMap::from([CLUSTER_VERSION.entry(&conclave_types::CLUSTER_VERSION)]);
     settings.extend(options.settings.clone());
     let command = Command::Bootstrap {
         cluster_id: cluster_id.clone(),
         ca_certificate: authority.certificate_pem().to_owned(),
-        sealed_ca_key: cluster_key.seal(authority.key_pem().as_bytes())?,
+        sealed_ca_key: identity.cluster_key.seal(authority.key_pem().as_bytes())?,
         node_name: options.node_name.clone(),
         address: options.address.clone(),
         ports: options.ports.clone(),
@@ -111,25 +124,37 @@ pub fn bootstrap_cluster_with_key(
     let text = to_json(&command).map_err(ConsensusError::storage("write the cluster initialization file"))?;
     std::fs::write(bootstrap_file(&options.data_dir), text)
         .map_err(ConsensusError::storage("write the cluster initialization file"))?;
-    let ca_certificate = authority.certificate_pem().to_owned();
-    let authorities = CaBundle::new(&ca_certificate)?;
-    let credentials = Credentials::new(certificate_pem, key_pem, &ca_certificate)?;
-    let identity = NodeIdentity {
-        cluster_id: cluster_id.clone(),
-        node_id: FIRST_NODE_ID,
-        name: options.node_name.clone(),
-        member_keys: MemberKeys::first(&credentials, &ca_certificate, &cluster_key)?,
-        credentials,
-        generation: 0,
-        ca_bundle: authorities,
-        cluster_key,
-        addresses: conclave_net::AddressBook::default(),
-    };
     identity.store(&dir)?;
     Ok(BootstrappedCluster {
         cluster_id,
-        ca_certificate,
+        ca_certificate: authority.certificate_pem().to_owned(),
     })
+}
+
+/// Generates a new cluster's CA and the identity of its first node, without storing them.
+pub(crate) fn first_identity(
+    name: &str,
+    address: &str,
+    cluster_key: ClusterKey,
+) -> Result<(NodeIdentity, CertificateAuthority), ConsensusError> {
+    let cluster_id = uuid::Uuid::new_v4().to_string();
+    let authority = CertificateAuthority::create(&cluster_id)?;
+    let (key_pem, request) = new_key_and_request(name)?;
+    let certificate_pem = authority.sign(&request, &cluster_id, FIRST_NODE_ID, name, address)?;
+    let ca_certificate = authority.certificate_pem();
+    let credentials = Credentials::new(certificate_pem, key_pem, ca_certificate)?;
+    let identity = NodeIdentity {
+        cluster_id,
+        node_id: FIRST_NODE_ID,
+        name: name.to_owned(),
+        member_keys: MemberKeys::first(&credentials, ca_certificate, &cluster_key)?,
+        credentials,
+        generation: 0,
+        ca_bundle: CaBundle::new(ca_certificate)?,
+        cluster_key,
+        addresses: conclave_net::AddressBook::default(),
+    };
+    Ok((identity, authority))
 }
 
 /// Sends a join request with a one-time token to a member, and stores the identity that the member issues.
@@ -137,17 +162,17 @@ pub fn bootstrap_cluster_with_key(
 /// # Errors
 /// Fails if the node already belongs to a cluster, the member is not in the token's cluster, or the token is rejected.
 pub async fn join(options: &JoinOptions) -> Result<NodeIdentity, ConsensusError> {
-    let (identity, _) = join_with_configuration(options).await?;
-    Ok(identity)
+    Ok(join_with_policy(options, &ReplacementPolicy::default()).await?.identity)
 }
 
-/// Like [`join`], but also returns the configuration keys that the cluster stores.
+/// Like [`join`], for a caller that may have a reusable token, and needs the whole result.
 ///
 /// # Errors
-/// The same as [`join`].
-pub async fn join_with_configuration(
+/// The same as [`join`]. [`ConsensusError::JoinPostponed`] means that the caller may try again.
+pub async fn join_with_policy(
     options: &JoinOptions,
-) -> Result<(NodeIdentity, Option<StoredConfiguration>), ConsensusError> {
+    policy: &ReplacementPolicy,
+) -> Result<JoinedCluster, ConsensusError> {
     ensure_no_identity(&options.data_dir)?;
     let token = JoinSecret::parse(options.token.expose())?;
     let key = JoinKey::load_or_create(options, &token.ca_fingerprint)?;
@@ -161,23 +186,38 @@ pub async fn join_with_configuration(
         ports: ports.into(),
         max_cluster_version: conclave_types::CLUSTER_VERSION,
         replaces: options.replaces.clone().unwrap_or_default(),
+        planned_nodes: policy.planned_nodes.unwrap_or_default().into(),
+        replace_after_seconds: policy.replace_after_seconds,
+        responding_nodes: policy.responding.iter().map(|id| id.0).collect(),
     };
     let mut client = MembershipClient::new(join_channel(&token.ca_fingerprint, &options.peer)?);
-    let rejected =
-        |reason: String| ConsensusError::Setup(format!("{} did not admit this node: {reason}", options.peer));
-    let timeout = options.replaces.as_ref().map_or(JOIN_TIMEOUT, |_| REPLACE_TIMEOUT);
-    let response = tokio::time::timeout(timeout, client.join(request))
-        .await
-        .map_err(|_| rejected("timed out waiting for a response; repeat the command".into()))?
-        .map_err(|status| rejected(describe(&status)))?
-        .into_inner();
+    let explain = |reason: String| format!("{} did not admit this node: {reason}", options.peer);
+    // Only a machine with a reusable token has asked the members before, and it may replace one without naming it.
+    let may_replace = options.replaces.is_some() || !policy.responding.is_empty();
+    let timeout = if may_replace { REPLACE_TIMEOUT } else { JOIN_TIMEOUT };
+    let response = match tokio::time::timeout(timeout, client.join(request)).await {
+        Ok(Ok(response)) => response.into_inner(),
+        Ok(Err(status))
+            if matches!(
+                status.code(),
+                Code::InvalidArgument | Code::AlreadyExists | Code::NotFound
+            ) =>
+        {
+            return Err(ConsensusError::Setup(explain(describe(&status))));
+        }
+        Ok(Err(status)) => return Err(ConsensusError::JoinPostponed(explain(describe(&status)))),
+        Err(_) => {
+            let reason = "timed out waiting for a response; repeat the command".to_owned();
+            return Err(ConsensusError::JoinPostponed(explain(reason)));
+        }
+    };
     let cluster_key = ClusterKey::from_bytes(&response.cluster_key)?;
     let credentials = Credentials::new(response.certificate_pem, key_pem.clone(), &response.ca_certificate_pem)?;
     let member_keys = if response.generations.is_empty() {
         MemberKeys::first(&credentials, &response.ca_certificate_pem, &cluster_key)?
     } else {
-        let generations =
-            serde_json::from_slice(&response.generations).map_err(|error| rejected(format!("its keys: {error}")))?;
+        let generations = serde_json::from_slice(&response.generations)
+            .map_err(|error| ConsensusError::Setup(explain(format!("its keys: {error}"))))?;
         MemberKeys::new(generations, response.member_certificate_pem, key_pem)?
     };
     let identity = NodeIdentity {
@@ -201,7 +241,11 @@ pub async fn join_with_configuration(
             "this node has joined, but cannot decode the cluster settings: {error}"
         ))
     })?;
-    Ok((identity, configuration))
+    Ok(JoinedCluster {
+        identity,
+        configuration,
+        removed_node: Some(response.removed_node).filter(|name| !name.is_empty()),
+    })
 }
 
 /// Serializes to JSON, which is used for human-readable files and a few one-off messages.
@@ -210,7 +254,7 @@ fn to_json<T: serde::Serialize>(value: &T) -> std::io::Result<Vec<u8>> {
 }
 
 /// Formats a gRPC status with its chain of causes. Otherwise a failed connection shows only as "transport error".
-fn describe(status: &tonic::Status) -> String {
+pub(crate) fn describe_causes(status: &tonic::Status) -> String {
     let mut text = status.message().to_owned();
     let mut next = std::error::Error::source(status);
     while let Some(cause) = next {
@@ -220,7 +264,12 @@ fn describe(status: &tonic::Status) -> String {
         }
         next = cause.source();
     }
-    if status.code() == tonic::Code::Unavailable && std::error::Error::source(status).is_some() {
+    text
+}
+
+fn describe(status: &tonic::Status) -> String {
+    let mut text = describe_causes(status);
+    if status.code() == Code::Unavailable && std::error::Error::source(status).is_some() {
         text += ". Give the own address of a running node; the virtual IP does not serve this port";
     }
     text

@@ -35,6 +35,9 @@ pub enum ConsensusError {
     /// A planned switchover did not complete. Steps that did complete are not rolled back.
     #[error("{0}")]
     NotMoved(String),
+    /// A member has not admitted this node, but a later request may succeed.
+    #[error("{0}")]
+    JoinPostponed(String),
     /// This node cannot start or join with the given configuration.
     #[error("{0}")]
     Setup(String),

@@ -116,6 +116,12 @@ impl IrreversibleStep {
         written.map_err(ConsensusError::storage("record the step for the cluster's history"))
     }
 
+    /// Returns whether the cluster has ever begun a step of this kind for the subject.
+    pub fn is_recorded(state: &ClusterState, kind: StepKind, subject: &str) -> bool {
+        let setting = LATEST_STEP.of(Self::new(kind, subject, "", "").key());
+        state.settings().contains_key(setting.key())
+    }
+
     /// Returns the committed steps that the leader has not copied into the history yet.
     pub fn pending(state: &ClusterState) -> impl Iterator<Item = Result<Self, SettingError>> + '_ {
         let prefix = LATEST_STEP.prefix();

@@ -9,7 +9,7 @@
 //! - An acknowledged proposal survives the loss of any minority of the nodes.
 //! - A node that has started counts only after it has compared its term and log with those of the other voters.
 //! - Node IDs are never reused.
-//! - Every message except a join request comes from an authenticated current member.
+//! - Every message except a join request and discovery comes from an authenticated current member.
 
 mod addresses;
 mod admission;
@@ -18,6 +18,7 @@ mod bootstrap;
 mod certificates;
 mod compaction;
 mod conditions;
+mod discovery;
 mod drain;
 mod encoding;
 mod error;
@@ -50,6 +51,7 @@ mod recovery;
 mod removal;
 mod repair;
 mod replacement;
+mod reusable_tokens;
 mod role_changes;
 mod rpc;
 mod server;
@@ -70,10 +72,11 @@ mod wire;
 pub use addresses::set_addresses;
 pub use backup::{Backup, StateBackupMetadata, read_backup};
 pub use bootstrap::{
-    BootstrapOptions, BootstrappedCluster, JoinOptions, bootstrap_cluster, bootstrap_cluster_with_key, identity_dir,
-    join, join_with_configuration,
+    BootstrapOptions, BootstrappedCluster, FIRST_NODE_ID, JoinOptions, JoinedCluster, ReplacementPolicy,
+    bootstrap_cluster, bootstrap_cluster_with_key, identity_dir, join, join_with_policy,
 };
 pub use conclave_cluster_state::NodeCondition;
+pub use discovery::{JoinAddresses, JoinStep, Sighting, WaitingListener, discover, has_been_removed};
 pub use drain::is_drained;
 pub use error::ConsensusError;
 pub use evidence::copies::DataLoss;
@@ -89,6 +92,7 @@ pub use operator::Inspection;
 pub use raft_status::{RaftMemberStatus, RaftStatus, Role};
 pub use recovery::{RecoveredCluster, RestoredCluster, StoppedNode, restore};
 pub use repair::known_members;
+pub use reusable_tokens::seal_reusable_token;
 pub use startup::{Profile, StartOptions, start};
 pub use state_log::{InMemoryStateLog, SharedStateLog, StateLog};
 pub use timings::{DurationStats, Timings};

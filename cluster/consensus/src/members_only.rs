@@ -13,15 +13,19 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 
-/// The only path that accepts a peer without a certificate.
-const JOIN_PATH: &str = "/conclave.consensus.v1.Membership/Join";
+/// The only paths that accept a peer without a certificate.
+const OPEN_PATHS: [&str; 3] = [
+    "/conclave.consensus.v1.Membership/Join",
+    "/conclave.consensus.v1.Discovery/Identify",
+    "/conclave.consensus.v1.Discovery/HasLeft",
+];
 /// Minimum interval between log messages about the same rejected peer, which may retry many times a second.
 const LOG_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum number of peers that the log rate limiter tracks, which is more than a cluster ever has. At the limit the
 /// map is cleared, so some peers are logged again early.
 const MAX_LOGGED_PEERS: usize = 256;
 
-/// Middleware state that rejects every request except a join unless the peer is a current member of this cluster. A
+/// Middleware state that rejects every request to another path unless the peer is a current member of this cluster. A
 /// removed node is rejected as soon as its removal is applied.
 #[derive(Clone)]
 pub(crate) struct MembersOnly {
@@ -36,7 +40,7 @@ pub(crate) async fn members_only(
     request: Request,
     next: Next,
 ) -> axum::response::Response {
-    if request.uri().path() == JOIN_PATH {
+    if OPEN_PATHS.contains(&request.uri().path()) {
         return next.run(request).await;
     }
     let peer = request.extensions().get::<PeerIdentity>();

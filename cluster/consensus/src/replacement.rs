@@ -5,8 +5,10 @@
 
 use std::time::Duration;
 
-use conclave_cluster_state::{ClusterState, NodeId, NodeRecord};
-use conclave_runtime::FailureTimeout;
+use conclave_cluster_state::{ClusterState, JoiningMachine, NodeId, NodeRecord};
+use conclave_proto::consensus::JoinRequest;
+use conclave_runtime::{FailureTimeout, clock};
+use jiff::SignedDuration;
 use tonic::Status;
 
 use crate::Consensus;
@@ -41,8 +43,37 @@ pub(crate) fn find<'a>(state: &'a ClusterState, name: &str) -> Result<&'a NodeRe
     Ok(old)
 }
 
+/// Returns the dead node that a request with a reusable token replaces. `named` is the node in `--replace`.
+pub(crate) async fn find_predecessor<'a>(
+    consensus: &Consensus,
+    state: &'a ClusterState,
+    request: &JoinRequest,
+    peer_port: u16,
+    named: Option<&NodeRecord>,
+) -> Result<Option<&'a NodeRecord>, Status> {
+    let mut machine = JoiningMachine {
+        name: &request.node_name,
+        address: &request.address,
+        peer_port,
+        replaces: named.map(|node| node.id),
+        planned_nodes: usize::try_from(request.planned_nodes).ok().filter(|size| *size > 0),
+        replace_after: SignedDuration::from_secs(request.replace_after_seconds.into()),
+        responding: request.responding_nodes.iter().copied().map(NodeId).collect(),
+    };
+    loop {
+        let decision = machine.predecessor(state, clock::now());
+        let Some(old) = decision.map_err(|delay| Status::failed_precondition(delay.to_string()))? else {
+            return Ok(None);
+        };
+        if consensus.report_of(old.id).await.is_err() {
+            return Ok(Some(old));
+        }
+        machine.responding.insert(old.id);
+    }
+}
+
 /// Removes a node that is down, once another one is the primary.
-pub(crate) async fn remove_dead(consensus: &Consensus, old: &NodeRecord) -> Result<(), Status> {
+pub(crate) async fn remove_dead(consensus: &Consensus, old: &NodeRecord, successor: &str) -> Result<(), Status> {
     let mut states = consensus.state();
     let state = states.borrow().clone();
     if is_primary(&state, old.id) && crate::is_failover_paused(&state) {
@@ -58,7 +89,8 @@ pub(crate) async fn remove_dead(consensus: &Consensus, old: &NodeRecord) -> Resu
             old.name
         )));
     }
-    let removed = Box::pin(consensus.remove_node(old, REMOVAL_TIMEOUT)).await;
+    let requester = format!("the joining node {successor}");
+    let removed = Box::pin(consensus.remove_node_for(&requester, old, REMOVAL_TIMEOUT)).await;
     removed.map_err(|error| Status::failed_precondition(format!("--replace: {error}")))
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use conclave_cluster_state::{Proposal, Response, codec};
 use conclave_net::NodeIdentity;
+use conclave_proto::consensus::discovery_server::DiscoveryServer;
 use conclave_proto::consensus::membership_server::{Membership, MembershipServer};
 use conclave_proto::consensus::propose_response::Outcome;
 use conclave_proto::consensus::raft_server::RaftServer;
@@ -32,6 +33,8 @@ use crate::{Consensus, ConsensusError};
 
 /// Maximum number of concurrent proposals per stream. Further proposals wait in the connection's buffers.
 const MAX_PROPOSALS_IN_FLIGHT: usize = 1024;
+/// Anybody can send a discovery request, and a valid one is far smaller than this.
+const DISCOVERY_BYTES_MAX: usize = 1024;
 
 pub(crate) struct Service {
     pub(crate) member: Member,
@@ -56,11 +59,13 @@ pub(crate) fn router(service: Service) -> axum::Router {
     let raft = RaftServer::from_arc(Arc::clone(&service))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let discovery = DiscoveryServer::from_arc(Arc::clone(&service)).max_decoding_message_size(DISCOVERY_BYTES_MAX);
     let membership = MembershipServer::from_arc(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     tonic::service::Routes::new(raft)
         .add_service(membership)
+        .add_service(discovery)
         .add_service(operator)
         .into_axum_router()
 }

@@ -17,7 +17,7 @@ use crate::database_tls::database_client;
 use crate::dialer::Dialer;
 use crate::identity::identity_name;
 use crate::server::MAX_FRAME_BYTES;
-use crate::tls::{joining_client, peer_client};
+use crate::tls::{joining_client, peer_client, unverified_client};
 use crate::{AddressBook, NetError, NodeIdentity, host_port, split_host_port};
 
 /// Connect timeout within the cluster. A peer on the same network that takes longer is treated as down.
@@ -116,8 +116,23 @@ impl PeerConnector {
 /// # Errors
 /// Fails if the address (`host:port`) is malformed.
 pub fn join_channel(ca_fingerprint: &str, address: &str) -> Result<Channel, NetError> {
+    anonymous_channel(joining_client(ca_fingerprint)?, address)
+}
+
+/// Returns a gRPC channel that accepts any server. A request must contain no secret, and the caller must verify the
+/// response.
+///
+/// # Errors
+/// Fails if the address (`host:port`) is malformed.
+pub fn discovery_channel(address: &str) -> Result<Channel, NetError> {
+    let mut config = unverified_client()?;
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    anonymous_channel(config, address)
+}
+
+fn anonymous_channel(config: rustls::ClientConfig, address: &str) -> Result<Channel, NetError> {
     let connector = TlsDialer {
-        tls: TlsConnector::from(Arc::new(joining_client(ca_fingerprint)?)),
+        tls: TlsConnector::from(Arc::new(config)),
         tcp: Dialer::default(),
     };
     let address = address.to_owned();

@@ -21,6 +21,9 @@ pub enum NetError {
     /// The join token is malformed.
     #[error("invalid join token: {0}; expected <id>.<secret>.<certificate fingerprint>")]
     JoinToken(&'static str),
+    /// A reusable join token could be guessed.
+    #[error("the reusable join token is too weak: {0}; create one with `openssl rand -hex 32`")]
+    WeakToken(&'static str),
     /// Decryption failed.
     #[error("decryption failed: the value was encrypted with another key, or has been modified or moved")]
     Decryption,

@@ -217,7 +217,7 @@ pub(crate) fn probe_client(authorities_pem: &str) -> Result<ClientConfig, NetErr
 }
 
 /// Returns a client configuration that accepts any certificate. Use it only for health checks that disable
-/// verification.
+/// verification, and for requests that contain no secret and have a signed response.
 pub(crate) fn unverified_client() -> Result<ClientConfig, NetError> {
     Ok(ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?

@@ -21,7 +21,7 @@ pub use credentials::{claimed_username, is_password_login};
 pub use error::AuthError;
 pub use ldap::{AccountCheck, Ldap, LdapError, LdapSettings, is_ldap_username};
 pub use oidc::{CALLBACK_PATH, Oidc, OidcError, PendingLogin};
-pub use password::{hash_password, imported_password, new_execution_token, new_secret, secret_hash};
+pub use password::{PASSWORD_LENGTHS, hash_password, imported_password, new_execution_token, new_secret, secret_hash};
 pub use permissions::{Permission, ROLES, Role};
 pub use principal::{Principal, operator_authority};
 pub use tenant_pool::{TenantPermit, TenantPool};

@@ -11,6 +11,8 @@ use rand::distr::Alphanumeric;
 use ring::{hmac, pbkdf2};
 use sha2::{Digest, Sha256};
 
+/// The number of characters that a password may have.
+pub const PASSWORD_LENGTHS: std::ops::RangeInclusive<usize> = 5..=256;
 const IMPORTED_PREFIX: &str = "$cloudify$";
 /// Maximum number of PBKDF2 rounds in an imported hash. Cloudify uses 29,000.
 const MAX_PBKDF2_ROUNDS: u32 = 1_000_000;

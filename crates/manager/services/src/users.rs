@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use conclave_auth::Permission;
-use conclave_auth::hash_password;
+use conclave_auth::{PASSWORD_LENGTHS, hash_password};
 use conclave_model::{
     ActivateUser, Activation, CountOr, CreateUser, CreateUserGroup, GetData, GroupMembership, GroupName, TenantRoles,
     UpdateUser, UpdateUserGroup, User, UserGroup, Username, non_empty,
@@ -248,8 +248,11 @@ pub(crate) fn reject_bootstrap_admin(user: &UserRow, action: &str) -> Result<()>
 }
 
 async fn validate_and_hash(password: &str) -> Result<String> {
-    if !(5..=256).contains(&password.chars().count()) {
-        return Err(Error::bad_request("a password must have 5 to 256 characters"));
+    if !PASSWORD_LENGTHS.contains(&password.chars().count()) {
+        let (min, max) = PASSWORD_LENGTHS.into_inner();
+        return Err(Error::bad_request(format!(
+            "a password must have {min} to {max} characters"
+        )));
     }
     let password = password.to_owned();
     Ok(tokio::task::spawn_blocking(move || hash_password(&password)).await?)

@@ -22,6 +22,9 @@ mod local;
 mod out;
 #[cfg(test)]
 mod reference;
+#[cfg(test)]
+mod repeatable_commands;
+mod secret_file;
 mod secrets;
 mod snapshot;
 mod state_copy;
@@ -60,8 +63,9 @@ enum Command {
     /// command can be repeated safely.
     #[command(after_help = "Examples:\n  \
         conclave setup --virtual-ip 192.0.2.10 --disable-system-services\n  \
-        CONCLAVE_JOIN_TOKEN=... conclave setup --join 192.0.2.11 --disable-system-services")]
-    Setup(cluster::setup::SetupCommand),
+        CONCLAVE_JOIN_TOKEN=... conclave setup --join 192.0.2.11 --disable-system-services\n  \
+        conclave setup --join 192.0.2.11,192.0.2.12,192.0.2.13 --bootstrap --token-file /etc/conclave/join-token")]
+    Setup(Box<cluster::setup::SetupCommand>),
     /// Run this node's manager in the foreground.
     #[command(after_help = "Example:\n  conclave manager --config /etc/conclave/node.yaml")]
     Manager {
@@ -217,7 +221,7 @@ fn run(command: Command) -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Command::Setup(command) => runtime()?
-            .block_on(cluster::setup::run(command))
+            .block_on(cluster::setup::run(*command))
             .map(|()| ExitCode::SUCCESS),
         Command::Status(node) => runtime()?.block_on(cluster::run(cluster::ClusterCommand::Status(node))),
         Command::Cluster(command) => runtime()?.block_on(cluster::run(command)),

@@ -146,8 +146,8 @@ async fn nodes_can_be_removed_or_leave() {
         cluster_command(&test, 1, &["join-token", "list"]).unwrap()["tokens"],
         serde_json::json!([])
     );
-    let second_revoke = cluster_command(&test, 2, &["join-token", "revoke", &id]).unwrap_err();
-    assert!(second_revoke.contains("unknown"), "{second_revoke}");
+    let second_revoke = cluster_command(&test, 2, &["join-token", "revoke", &id]).unwrap();
+    assert_eq!(second_revoke["changed"], false);
 
     let unknown_node = cluster_command(&test, 1, &["remove", "node9"]).unwrap_err();
     assert!(unknown_node.contains("node1, node2, node3"), "{unknown_node}");

@@ -34,18 +34,25 @@ fn required_arguments(help: &str, file: &str, token: &str) -> Vec<String> {
     let required = usage.split_whitespace().filter(|word| !word.starts_with('['));
     let value = |word| match word {
         "<FILE>" | "<CERTIFICATE>" | "<KEY>" | "<TARGET>" => file,
-        "<TOKEN>" => token,
         "<PEER>" => "127.0.0.11:8300",
         "<PATH>" => "global-resources/note",
         "<NAME>" if help.contains("cluster settings") => "max_connections",
         "<NAME>" => "node1",
         "<MODE>" => "disabled",
-        "<ID>" | "<VALUE>" => "300",
+        "<ID>" => "0123abcd",
+        "<VALUE>" => "300",
         option => option,
     };
     let confirmation_flag = help.split_whitespace().find(|word| word.starts_with("--i-"));
     required
         .chain(confirmation_flag)
+        .chain(
+            usage
+                .contains("<PEER>")
+                .then_some(["--token", token])
+                .into_iter()
+                .flatten(),
+        )
         .chain(usage.contains("[EXECUTIONS]").then_some("--all"))
         .chain(usage.contains("[VALUE]").then_some("300"))
         .chain(help.contains("--delete-all-backups").then_some("--keep=300"))

@@ -35,7 +35,7 @@ const AUDITED: &[(&str, &str, &str, &str)] = &[
     ("cluster failover pause", "cluster", "pause failover", ""),
     ("cluster failover resume", "cluster", "resume failover", ""),
     ("cluster init", "cluster", "start cluster", ""),
-    ("cluster join", "cluster", "join cluster", "peer replace"),
+    ("cluster join", "cluster", "join cluster", "peer replace nodes"),
     ("cluster join-token create", "join_tokens", "create join token", ""),
     ("cluster join-token revoke", "join_tokens", "revoke join token", ""),
     ("cluster leave", "cluster", "leave cluster", ""),
@@ -76,7 +76,7 @@ const AUDITED: &[(&str, &str, &str, &str)] = &[
     ("files scrub", "files", "scrub files", ""),
     ("files space --free", "files", "free disk space", ""),
     ("secrets rotate-key", "secrets", "rotate encryption key", ""),
-    ("setup", "cluster", "set up node", "address name join replace virtual_ip"),
+    ("setup", "cluster", "set up node", "address name join replace nodes virtual_ip"),
 ];
 
 /// One call of an administrative command.

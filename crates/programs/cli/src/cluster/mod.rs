@@ -5,6 +5,8 @@
 //! the remedy), and 2 for incorrect usage. `status` also exits with 1 if the cluster is unavailable.
 
 mod drain;
+mod init;
+mod join;
 mod lifecycle;
 mod lockout;
 mod recovery;
@@ -23,11 +25,11 @@ mod watch;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::Subcommand;
 use conclave_config::NodeConfig;
-use conclave_consensus::AdminClient;
-use conclave_types::Credential;
+use conclave_consensus::{AdminClient, identity_dir};
+use conclave_net::NodeIdentity;
 use serde_json::Value;
 
 use crate::out::print_line;
@@ -43,24 +45,17 @@ pub(crate) enum ClusterCommand {
     /// Prints the password of the user `admin` once. Start the manager afterwards. With systemd, `conclave setup` does
     /// both.
     #[command(after_help = "Example:\n  conclave cluster init")]
-    Init(NodeArgs),
-    /// Join a cluster with a one-time token.
-    #[command(after_help = "Example:\n  CONCLAVE_JOIN_TOKEN=... conclave cluster join --peer 192.0.2.11")]
-    Join {
+    Init {
         #[command(flatten)]
         node: NodeArgs,
-        /// A token from `conclave cluster join-token create`. Prefer the environment variable, which other accounts
-        /// cannot see.
-        #[arg(long, env = "CONCLAVE_JOIN_TOKEN", hide_env_values = true)]
-        token: Credential,
-        /// Address of any member, with its port if `ports.peer` is not 8300.
-        #[arg(long)]
-        peer: String,
-        /// Take the place of this node. One that is down is removed at once, and a running one when this node has
-        /// copied the data. Start the manager afterwards, and repeat the command to follow the progress.
-        #[arg(long, value_name = "NODE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-        replace: Option<String>,
+        #[command(flatten)]
+        password: init::AdminPasswordArgs,
     },
+    /// Join a cluster with a token.
+    ///
+    /// Start the manager afterwards. After --replace, repeat the command to follow the progress.
+    #[command(after_help = "Example:\n  CONCLAVE_JOIN_TOKEN=... conclave cluster join --peer 192.0.2.11")]
+    Join(Box<join::JoinCommand>),
     /// Remove this node from its cluster.
     ///
     /// If it is the leader or the primary, another node takes over first. The command fails unless the other nodes
@@ -157,7 +152,7 @@ pub(crate) enum ClusterCommand {
     /// Manage the settings and PostgreSQL parameters of all nodes.
     #[command(subcommand)]
     Settings(settings::SettingsCommand),
-    /// Manage the one-time tokens that let nodes join.
+    /// Manage the tokens that let nodes join.
     #[command(subcommand)]
     JoinToken(TokenCommand),
     /// Manage certificates and the cluster's CA.
@@ -222,9 +217,16 @@ pub(crate) enum FailoverCommand {
 
 #[derive(Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Create a join token that is valid for 24 hours.
-    Create(NodeArgs),
-    /// List the unused join tokens.
+    /// Create a one-time join token that is valid for 24 hours, or add a reusable one.
+    Create {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Add the reusable token in this file, which is valid until it is revoked. Generate it with `openssl rand -hex
+        /// 32`.
+        #[arg(long, value_name = "FILE")]
+        token_file: Option<PathBuf>,
+    },
+    /// List the unused one-time tokens and the reusable ones.
     List(NodeArgs),
     /// Revoke a join token.
     Revoke {
@@ -320,34 +322,35 @@ impl NodeArgs {
             print_line(text);
         }
     }
+
+    /// Prints the result of an administrative command. `value` is an object, and gets the field `changed`.
+    pub(crate) fn print_change(&self, is_changed: bool, mut value: Value, text: &str) {
+        value["changed"] = is_changed.into();
+        self.print_result(&value, text);
+    }
+}
+
+/// Returns the node's identity, or `None` if it has none. An unreadable one is an error.
+fn existing_identity(config: &NodeConfig) -> Result<Option<NodeIdentity>> {
+    let file = identity_dir(&config.data_dir).join("node.json");
+    let exists = file.try_exists().with_context(|| format!("read {}", file.display()))?;
+    exists.then(|| identity(config)).transpose()
 }
 
 pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
     match command {
-        ClusterCommand::Init(node) => lifecycle::init(&node).await?,
-        ClusterCommand::Join {
-            node,
-            token,
-            peer,
-            replace,
-        } => lifecycle::join_cluster(&node, token, &peer, replace).await?,
-        ClusterCommand::Leave { node, agents } => {
-            stranded_agents::before_removal(&node, None, &agents).await?;
-            lifecycle::leave(&node).await?;
-        }
+        ClusterCommand::Init { node, password } => init::run(&node, &password).await?,
+        ClusterCommand::Join(command) => join::run(*command).await?,
+        ClusterCommand::Leave { node, agents } => lifecycle::leave(&node, &agents).await?,
         ClusterCommand::Remove {
             node,
             name,
             accept_data_loss,
             agents,
-        } => {
-            stranded_agents::before_removal(&node, Some(&name), &agents).await?;
-            lifecycle::remove(&node, &name, accept_data_loss).await?;
-        }
+        } => lifecycle::remove(&node, &name, accept_data_loss, &agents).await?,
         ClusterCommand::SetActive { node, name } => switchover::set_active(&node, &name).await?,
         ClusterCommand::SetAddresses { node, addresses } => {
             lifecycle::set_addresses(&node, &addresses).await?;
-            stranded_agents::warn_about_move(&node, &addresses)?;
         }
         ClusterCommand::Restart { node, cancel: true, .. } => restart::cancel(&node).await?,
         ClusterCommand::Restart {
@@ -364,9 +367,11 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
         }
         ClusterCommand::Upgrade(command) => upgrade::run(command).await?,
         ClusterCommand::Settings(command) => settings::run(command).await?,
-        ClusterCommand::JoinToken(TokenCommand::Create(node)) => tokens::create(&node).await?,
+        ClusterCommand::JoinToken(TokenCommand::Create { node, token_file }) => {
+            tokens::create(&node, token_file.as_deref()).await?;
+        }
         ClusterCommand::JoinToken(TokenCommand::List(node)) => tokens::list(&node).await?,
-        ClusterCommand::JoinToken(TokenCommand::Revoke { node, id }) => tokens::revoke(&node, id).await?,
+        ClusterCommand::JoinToken(TokenCommand::Revoke { node, id }) => tokens::revoke(&node, &id).await?,
         ClusterCommand::Certificates(CertificateCommand::Install { node, certificate, key }) => {
             settings::install_certificate(&node, &certificate, &key).await?;
         }

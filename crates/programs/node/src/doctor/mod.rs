@@ -50,6 +50,11 @@ impl Check {
     }
 }
 
+/// Checks the connections to a member of the cluster that this machine is about to join.
+pub async fn examine_peer(config: &NodeConfig, host: &str) -> Vec<Check> {
+    network::peer(config, host, false).await
+}
+
 /// Runs all checks. `peers` are checked besides the known members, and `program` is the path of this executable.
 ///
 /// # Errors

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::{NodeArgs, identity};
 pub(crate) use change::{Change, ChangeArgs, TargetCheck};
-pub(crate) use new_node::{after_state_restore, join};
+pub(crate) use new_node::{after_join, after_state_restore};
 
 #[derive(Subcommand)]
 pub(crate) enum SettingsCommand {
@@ -165,8 +165,9 @@ async fn unset(args: &ChangeArgs, name: &str) -> Result<()> {
     change.finish(args).await
 }
 
-/// Sets keys for another command, and waits until the running nodes have applied them.
-pub(crate) async fn set_values(node: &NodeArgs, values: &[(&str, Value)]) -> Result<()> {
+/// Sets keys for another command, and waits until the running nodes have applied them. Returns whether any
+/// value has changed.
+pub(crate) async fn set_values(node: &NodeArgs, values: &[(&str, Value)]) -> Result<bool> {
     let mut change = Change::begin(node).await?;
     for (name, value) in values {
         change.set(name, value.clone())?;
@@ -176,7 +177,7 @@ pub(crate) async fn set_values(node: &NodeArgs, values: &[(&str, Value)]) -> Res
     for note in change.wait(revision).await? {
         eprintln!("note: {note}");
     }
-    Ok(())
+    Ok(!change.describe().is_empty())
 }
 
 /// Runs `conclave cluster certificates install`.
@@ -185,9 +186,9 @@ pub(super) async fn install_certificate(node: &NodeArgs, certificate: &str, key:
         ("tls.certificate_file", json!(certificate)),
         ("tls.key_file", json!(key)),
     ];
-    set_values(node, &files).await?;
+    let is_changed = set_values(node, &files).await?;
     let text =
         "installed the certificate for all nodes, including those that join later; repeat this command to renew it";
-    node.print_result(&json!({"installed": true}), text);
+    node.print_change(is_changed, json!({"installed": true}), text);
     Ok(())
 }

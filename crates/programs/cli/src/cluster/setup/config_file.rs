@@ -85,15 +85,26 @@ fn short_host_name() -> Result<String> {
     Ok(name.split('.').next().unwrap_or_default().to_owned())
 }
 
-/// Returns this machine's address on the route to the member or to the virtual IP. This sends no packet there.
+/// Returns this machine's address on the route to a member or to the virtual IP. This sends no packet there.
 fn default_address(command: &SetupCommand) -> Result<IpAddr> {
-    let targets = match (command.member_host()?, command.virtual_ip) {
-        (Some(host), _) => {
-            conclave_net::resolve_uncached(&host).with_context(|| format!("--join: failed to resolve {host}"))?
+    let mut targets = Vec::new();
+    let mut failure = None;
+    for member in &command.join {
+        match conclave_net::resolve_uncached(&member.host) {
+            Ok(addresses) => targets.extend(addresses),
+            Err(error) => failure = Some(format!("--join: failed to resolve {}: {error}", member.host)),
         }
-        (None, Some(address)) => vec![address],
-        (None, None) => bail!("add --address with the address at which the other machines reach this one"),
-    };
+    }
+    targets.extend(command.virtual_ip);
+    // The list may contain this machine's host name, which Debian resolves to a loopback address.
+    let has_remote_target = failure.is_some() || targets.iter().any(|target| !target.is_loopback());
+    targets.retain(|target| !has_remote_target || !target.is_loopback());
+    if targets.is_empty() {
+        let advice = "add --address with the address at which the other machines reach this one";
+        bail!(failure.map_or(advice.to_owned(), |failure| format!(
+            "{failure}; correct it, or {advice}"
+        )));
+    }
     let source = targets.iter().find_map(|target| source_address(*target).ok());
     source.with_context(|| format!("this machine has no route to {targets:?}: check that address, or add --address"))
 }

@@ -8,22 +8,24 @@ mod wait;
 use std::net::IpAddr;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use conclave_config::{DEFAULT_FILE, Host, NodeConfig, Ports, VirtualIpSection};
-use conclave_consensus::identity_dir;
-use conclave_net::{JoinSecret, NodeIdentity};
+use conclave_consensus::FIRST_NODE_ID;
+use conclave_net::NodeIdentity;
 use conclave_node::doctor::{Verdict, examine};
 use conclave_status::{ClusterStatus, VirtualIpStatus};
 use conclave_types::Credential;
+use conclave_virtual_ip::VirtualIpError;
 use serde_json::json;
 
-use super::{NodeArgs, lifecycle, settings, tokens, virtual_ip};
+use super::init::{self, AdminPasswordArgs};
+use super::join::{self, JoinArgs, JoinPlan, PeerAddress, PeerChecks};
+use super::{NodeArgs, settings, tokens, virtual_ip};
 use crate::doctor::format_checks;
 use crate::out::print_line;
 use crate::state_copy::fetch_state;
 
-/// The file in the identity directory that has the fingerprint of each CA whose token this command has accepted.
-const ACCEPTED_CAS_FILE: &str = "setup-ca-fingerprints";
+const DEFAULT_NODES: u8 = 3;
 
 #[derive(clap::Args)]
 pub(crate) struct SetupCommand {
@@ -36,25 +38,24 @@ pub(crate) struct SetupCommand {
     /// The node's name [default: the host name].
     #[arg(long)]
     name: Option<String>,
-    /// Join the cluster of the member at this address, instead of creating one.
-    #[arg(long, value_name = "MEMBER", requires = "token")]
-    join: Option<String>,
-    /// The join token. Prefer the environment variable, which other accounts cannot see.
-    #[arg(long, env = "CONCLAVE_JOIN_TOKEN", hide_env_values = true, requires = "join")]
-    token: Option<Credential>,
-    /// Take the place of this node. One that is down is removed at once, and a running one when this machine has
-    /// copied the data. The command waits until the replacement is complete.
-    #[arg(long, value_name = "NODE", requires = "join", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    replace: Option<String>,
+    /// Join the cluster of the members at these addresses, separated by commas, instead of creating one. The list may
+    /// contain this machine.
+    #[arg(long, value_name = "MEMBERS", value_delimiter = ',', value_parser = PeerAddress::parse)]
+    join: Vec<PeerAddress>,
+    #[command(flatten)]
+    join_options: JoinArgs,
+    #[command(flatten)]
+    password: AdminPasswordArgs,
     /// An unused address in the nodes' subnet, which the cluster keeps on a ready node.
-    #[arg(long, value_name = "ADDRESS", conflicts_with = "join")]
+    #[arg(long, value_name = "ADDRESS")]
     virtual_ip: Option<IpAddr>,
     /// A DNS name for the virtual IP, which the nodes add to their certificates.
     #[arg(long, value_name = "NAME", requires = "virtual_ip", value_parser = parse_host)]
     virtual_ip_name: Option<Host>,
-    /// The planned number of nodes. A join command is printed for each one that is missing.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9), conflicts_with = "join")]
-    nodes: u8,
+    /// The planned number of nodes. If the cluster has that many, a machine with a reusable token replaces one that is
+    /// down, or waits. Without --join, a join command is printed for each node that is missing, by default of three.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
+    nodes: Option<u8>,
     /// Stop and disable the system's PostgreSQL, RabbitMQ and InfluxDB, which use the node's ports. Their data is kept.
     #[arg(long)]
     disable_system_services: bool,
@@ -69,7 +70,7 @@ struct Setup {
     command: SetupCommand,
     /// A description of each step that has changed something.
     changes: Vec<String>,
-    /// The administrator's password, if this run has created the cluster.
+    /// The administrator's password, if this run has generated it.
     password: Option<Credential>,
 }
 
@@ -93,13 +94,15 @@ pub(crate) async fn run(command: SetupCommand) -> Result<()> {
 impl Setup {
     async fn run(&mut self) -> Result<()> {
         self.check_environment()?;
+        let plan = self.command.join_plan()?;
+        let password = self.command.read_password()?;
         let planned = config_file::plan(&self.command)?;
         conclave_runtime::set_timeout_scale(planned.config.timeout_scale);
         conclave_net::set_insecure_hosts(&planned.config.insecure_hosts);
         let identity = conclave_node::check_config(&planned.config)?;
         match &identity {
-            Some(identity) => self.check_member(&planned.config, identity)?,
-            None => self.add_node(&planned.config).await?,
+            Some(identity) => check_member(&planned.config, identity, plan.as_ref()).await?,
+            None => self.add_node(&planned.config, plan.as_ref(), password).await?,
         }
         // The file is written last, so that a rejected name or address can be corrected with another option.
         if planned.write(self.command.node.config_file())? {
@@ -110,7 +113,7 @@ impl Setup {
             self.record("enabled and started the service".into());
         }
         let config = self.command.node.load()?;
-        if let Some(old) = &self.command.replace {
+        if let Some(old) = &self.command.join_options.replace {
             super::replacement::follow(&self.command.node, old).await?;
             self.report(&format!("{} has replaced {old}", config.node.name));
         }
@@ -155,60 +158,58 @@ impl Setup {
             never_hold: false,
         };
         section.validate().map_err(anyhow::Error::msg)?;
-        if let Some(token) = &self.command.token {
-            JoinSecret::parse(token.expose())?;
-        }
         systemd::check_installed()
     }
 
-    /// Checks that an existing node is the one that the options describe. The token may be used or expired.
-    fn check_member(&self, config: &NodeConfig, identity: &NodeIdentity) -> Result<()> {
-        conclave_node::check_known_address(config, identity)?;
-        if let Some(old) = &self.command.replace {
-            super::replacement::check_repeated(config, old)?;
-        }
-        self.check_token_ca(config, identity)
-    }
-
-    fn check_token_ca(&self, config: &NodeConfig, identity: &NodeIdentity) -> Result<()> {
-        let Some(token) = &self.command.token else {
-            return Ok(());
-        };
-        let own_ca = JoinSecret::for_ca(&identity.ca_bundle.pem())?.ca_fingerprint;
-        let token_ca = JoinSecret::parse(token.expose())?.ca_fingerprint;
-        let file = identity_dir(&config.data_dir).join(ACCEPTED_CAS_FILE);
-        let accepted = accept_ca(&file, &own_ca, &token_ca);
-        let has_same_ca = accepted.with_context(|| format!("failed to update {}", file.display()))?;
-        ensure!(
-            has_same_ca,
-            "this machine already belongs to cluster {}, and the token has another CA: use a new token of this \
-             cluster, or run `conclave cluster leave` and wipe {} to join another one",
-            identity.cluster_id,
-            config.data_dir.display()
-        );
-        Ok(())
-    }
-
     /// Checks the machine, and creates or joins the cluster.
-    async fn add_node(&mut self, config: &NodeConfig) -> Result<()> {
-        if let Some(address) = self.command.virtual_ip {
-            virtual_ip::check_unused(config, address).context("--virtual-ip")?;
+    async fn add_node(
+        &mut self,
+        config: &NodeConfig,
+        plan: Option<&JoinPlan>,
+        chosen_password: Option<Credential>,
+    ) -> Result<()> {
+        if plan.is_none() {
+            self.check_virtual_ip_unused(config)?;
         }
         self.disable_system_services()?;
         self.check_machine(config).await?;
         let node = format!("{} at {}", config.node.name, config.node.address);
-        if let Some((peer, token)) = self.command.join.as_ref().zip(self.command.token.clone()) {
-            let identity = lifecycle::join_through(config, token, peer, self.command.replace.clone()).await?;
-            self.record(format!("joined cluster {} as {node}", identity.cluster_id));
-            return self.check_token_ca(config, &identity);
+        if let Some(plan) = plan {
+            if let Some(joined) = join::join(config, plan, PeerChecks::Run).await? {
+                if let Some(old) = &joined.removed_node {
+                    self.record(format!("removed {old}, which was down"));
+                }
+                self.record(format!("joined cluster {} as {node}", joined.identity.cluster_id));
+                return Ok(());
+            }
+            self.check_virtual_ip_unused(config)?;
         }
-        let (created, password) = lifecycle::create_cluster(config).await?;
+        let token = plan.and_then(JoinPlan::reusable_token);
+        let (created, password) = init::create_cluster(config, chosen_password, token).await?;
         self.record(format!("created cluster {} with {node}", created.cluster_id));
-        if !self.command.node.is_json() {
-            print_line(format!("user admin, password {password} (shown only once)"));
+        if let Some(password) = password.as_ref().filter(|_| !self.command.node.is_json()) {
+            print_line(format!("user admin, password {} (shown only once)", password.expose()));
         }
-        self.password = Some(password.into());
+        self.password = password;
         Ok(())
+    }
+
+    fn check_virtual_ip_unused(&self, config: &NodeConfig) -> Result<()> {
+        let Some(address) = self.command.virtual_ip else {
+            return Ok(());
+        };
+        let Err(error) = virtual_ip::check_unused(config, address) else {
+            return Ok(());
+        };
+        if let Some(VirtualIpError::InUse { mac, .. }) = error.downcast_ref::<VirtualIpError>() {
+            bail!(
+                "--virtual-ip: {address} is in use by the machine with the MAC address {mac}, so the cluster probably \
+                 exists already. To join it, run `conclave cluster join-token create` on one of its nodes, and here \
+                 `conclave setup --join ADDRESS` with that node's address; add `--replace NODE` if this machine was \
+                 reinstalled. For a separate cluster, choose an unused address"
+            );
+        }
+        Err(error.context("--virtual-ip"))
     }
 
     fn disable_system_services(&mut self) -> Result<()> {
@@ -224,8 +225,7 @@ impl Setup {
     }
 
     async fn check_machine(&self, config: &NodeConfig) -> Result<()> {
-        let peers = Vec::from_iter(self.command.member_host()?);
-        let mut checks = examine(config, &peers, &std::env::current_exe()?).await?;
+        let mut checks = examine(config, &[], &std::env::current_exe()?).await?;
         checks.retain(|check| check.verdict != Verdict::Ok);
         if !checks.is_empty() {
             self.report(&format_checks(&checks));
@@ -249,6 +249,10 @@ impl Setup {
             return Ok(());
         };
         let config = self.command.node.load()?;
+        // A machine that joins later must not undo a change of the address with its old options.
+        if !self.command.join.is_empty() && super::identity(&config)?.node_id != FIRST_NODE_ID {
+            return Ok(());
+        }
         let mut values = Vec::new();
         if config.virtual_ip.address != Some(address) {
             values.push(("virtual_ip.address", json!(address)));
@@ -266,7 +270,7 @@ impl Setup {
 
     /// Returns a command with a new token for each node that the cluster lacks, or whose join is unfinished.
     async fn join_commands(&self) -> Result<Vec<String>> {
-        if self.command.join.is_some() {
+        if !self.command.join.is_empty() {
             return Ok(Vec::new());
         }
         let (config, admin) = self.command.node.connect()?;
@@ -281,7 +285,7 @@ impl Setup {
         let mut members: Vec<_> = state.nodes().values().collect();
         members.retain(|node| node.name == config.node.name || !state.has_never_started(node.id));
         let mut commands = Vec::new();
-        for _ in members.len()..usize::from(self.command.nodes) {
+        for _ in members.len()..usize::from(self.command.nodes.unwrap_or(DEFAULT_NODES)) {
             let token = admin.create_join_token(tokens::LIFETIME).await?;
             commands.push(format!("CONCLAVE_JOIN_TOKEN={token} conclave setup --join {arguments}"));
         }
@@ -320,46 +324,34 @@ impl Setup {
 }
 
 impl SetupCommand {
-    /// Returns the address in `--join` without its port.
-    fn member_host(&self) -> Result<Option<String>> {
-        let Some(member) = &self.join else {
+    fn join_plan(&self) -> Result<Option<JoinPlan>> {
+        if self.join.is_empty() {
+            ensure!(
+                !self.join_options.is_given(),
+                "a join token and the other options of a join need --join with the addresses of the nodes"
+            );
             return Ok(None);
-        };
-        let with_port = lifecycle::with_default_port(member);
-        let (host, _) = conclave_net::split_host_port(&with_port).context("--join: HOST or HOST:PORT is expected")?;
-        let host = parse_host(host).map_err(anyhow::Error::msg).context("--join")?;
-        Ok(Some(host.to_string()))
-    }
-}
-
-/// Returns whether a token's CA is or was this node's. An accepted CA is recorded in `file`, because automation keeps
-/// passing the same token after the cluster has replaced its CA.
-fn accept_ca(file: &Path, own_ca: &str, token_ca: &str) -> std::io::Result<bool> {
-    let accepted = match std::fs::read_to_string(file) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-        text => text?,
-    };
-    if accepted.lines().any(|line| line == token_ca) {
-        return Ok(true);
-    }
-    if token_ca != own_ca {
-        return Ok(false);
-    }
-    conclave_runtime::durable::write(file, format!("{accepted}{token_ca}\n").as_bytes(), 0o644)?;
-    Ok(true)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::accept_ca;
-
-    #[test]
-    fn setup_accepts_its_old_token_after_the_ca_is_replaced() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("fingerprints");
-        for (own_ca, token_ca) in [("first", "first"), ("second", "second"), ("second", "first")] {
-            assert!(accept_ca(&file, own_ca, token_ca).unwrap());
-            assert!(!accept_ca(&file, own_ca, "foreign").unwrap());
         }
+        self.join_options.plan(&self.join, self.nodes).map(Some)
+    }
+
+    /// Reads the password, and checks that the options of a new cluster can apply.
+    fn read_password(&self) -> Result<Option<Credential>> {
+        let password = self.password.read()?;
+        let may_create = self.join.is_empty() || self.join_options.bootstrap;
+        ensure!(
+            may_create || (password.is_none() && self.virtual_ip.is_none()),
+            "--virtual-ip and --admin-password-file apply only to a new cluster: add --bootstrap, or omit them"
+        );
+        Ok(password)
+    }
+}
+
+/// Checks that an existing node is the one that the options describe. The token may be used, expired or revoked.
+async fn check_member(config: &NodeConfig, identity: &NodeIdentity, plan: Option<&JoinPlan>) -> Result<()> {
+    conclave_node::check_known_address(config, identity)?;
+    match plan {
+        Some(plan) => join::check_repeated(config, identity, plan).await,
+        None => join::check_not_removed(config, identity, &[]).await,
     }
 }
