@@ -463,6 +463,26 @@ impl FilesClient {
             .await
     }
 
+    /// Returns the version that wrote the current entry at a path, or `None` if the path does not exist.
+    ///
+    /// # Errors
+    /// [`FileSyncError::Remote`] with the node's error message.
+    pub async fn current_version(&self, path: &FilePath) -> Result<Option<u64>, FileSyncError> {
+        let mut client = self.client.clone();
+        let request = proto::PathRequest {
+            path: Bytes::copy_from_slice(path.as_bytes()),
+        };
+        let request = async {
+            match client.versions(request).await {
+                Err(status) if status.code() == tonic::Code::NotFound => json(&Vec::<EntryInfo>::new()),
+                response => response,
+            }
+        };
+        let versions: Vec<EntryInfo> = self.call(READ_TIMEOUT, request).await?;
+        let current = versions.iter().find(|entry| entry.until.is_none());
+        Ok(current.map(|entry| entry.version))
+    }
+
     /// Writes the content of a file, or of one of its versions, to `out`. Returns the number of bytes.
     ///
     /// # Errors

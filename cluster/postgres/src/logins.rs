@@ -84,11 +84,11 @@ impl Logins {
         Ok(rows.iter().map(login).collect())
     }
 
-    /// Creates a login with the given password.
+    /// Creates a login with the given password. Returns `false` if the same login exists, which keeps its password.
     ///
     /// # Errors
-    /// Fails if the name is invalid or already in use.
-    pub async fn create(&self, login: &Login, password: &str) -> Result<(), DatabaseError> {
+    /// Fails if the name is invalid, or belongs to a role with other rights or limits.
+    pub async fn create(&self, login: &Login, password: &str) -> Result<bool, DatabaseError> {
         let name = &login.name;
         let reserved = ["conclave", "pg_"].iter().any(|prefix| name.starts_with(prefix));
         let is_allowed = |letter: u8| matches!(letter, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-' | b'.');
@@ -114,20 +114,30 @@ impl Logins {
         );
         let created = self.0.batch_execute(&statements).await;
         match created {
-            Err(error) if error.code() == Some(&SqlState::DUPLICATE_OBJECT) => Err(DatabaseError::Unexpected(format!(
-                "the login {name:?} already exists; to replace it, first run `conclave database login remove {name}`"
-            ))),
-            created => created.map_err(DatabaseError::query("create the login")),
+            Err(error) if error.code() == Some(&SqlState::DUPLICATE_OBJECT) => {
+                if self.list().await?.contains(login) {
+                    return Ok(false);
+                }
+                Err(DatabaseError::Unexpected(format!(
+                    "the login {name:?} already exists with other options; to replace it, first run `conclave \
+                     database login remove {name}`"
+                )))
+            }
+            created => created.map(|()| true).map_err(DatabaseError::query("create the login")),
         }
     }
 
-    /// Removes a login and terminates its connections.
+    /// Removes a login and terminates its connections. Returns `false` if there is no login with that name.
     ///
     /// # Errors
-    /// Fails if there is no login with that name.
-    pub async fn remove(&self, name: &str) -> Result<(), DatabaseError> {
-        if self.list().await?.iter().all(|login| login.name != name) {
-            return Err(DatabaseError::Unexpected(format!("there is no login {name:?}")));
+    /// Fails if a statement fails.
+    pub async fn remove(&self, name: &str) -> Result<bool, DatabaseError> {
+        // Unlike `list`, this also finds the login that an interrupted removal has locked.
+        let sql = "SELECT 1 FROM pg_roles WHERE rolname = $1 AND NOT rolsuper AND rolname !~ '^(pg_|conclave)'
+            AND pg_has_role(oid, $2, 'MEMBER')";
+        let found = self.0.query_opt(sql, &[&name, &READERS]).await;
+        if found.map_err(DatabaseError::query("find the login"))?.is_none() {
+            return Ok(false);
         }
         let quoted = name.replace('"', "\"\"");
         let lock = format!("ALTER ROLE \"{quoted}\" NOLOGIN");
@@ -137,6 +147,6 @@ impl Logins {
         let terminated = self.0.execute(terminate, &[&name]).await;
         terminated.map_err(DatabaseError::query("close the login's connections"))?;
         let removed = self.0.batch_execute(&format!("DROP ROLE \"{quoted}\"")).await;
-        removed.map_err(DatabaseError::query("remove the login"))
+        removed.map(|()| true).map_err(DatabaseError::query("remove the login"))
     }
 }

@@ -106,6 +106,12 @@ impl StoppedDatabase {
         self.programs.layout.base.join("restore")
     }
 
+    /// Returns whether a PostgreSQL is installed that is newer than the database.
+    pub fn has_newer_version(&self) -> bool {
+        let layout = &self.programs.layout;
+        layout.installed.newer_version(&layout.data).is_some()
+    }
+
     /// Copies the database and upgrades the copy to the newest installed version. `password` is the superuser's
     /// password.
     ///

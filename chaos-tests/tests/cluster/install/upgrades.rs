@@ -270,12 +270,7 @@ async fn check_offline_upgrade(large_wal_segments: bool, expected_size: &str) {
     let old_version = version_in("data");
     upgrade_database(&test).await.unwrap();
     assert_eq!(version_in("data.old"), old_version);
-    assert!(
-        upgrade_database(&test)
-            .await
-            .unwrap_err()
-            .contains("no newer PostgreSQL")
-    );
+    assert_eq!(upgrade_database(&test).await.unwrap()["changed"], false);
     start(&test, 1).await;
     assert!(runs_postgres_version(&test, &version).await);
     assert_eq!(

@@ -34,7 +34,7 @@ pub(crate) async fn run(command: AdminCommand) -> Result<()> {
             let password = conclave_auth::new_secret(PASSWORD_LENGTH);
             conclave_node::reset_password(&config, &identity(&config)?, &user, &password).await?;
             let text = format!("user {user}, password {password} (shown only once)");
-            node.print_result(&json!({"username": user, "password": password}), &text);
+            node.print_change(true, json!({"username": user, "password": password}), &text);
         }
         AdminCommand::BrokerLogin(node) => {
             let config = node.load()?;

@@ -35,8 +35,9 @@ pub(crate) async fn run(command: ConfigCommand) -> Result<()> {
     }
     if let ConfigCommand::Reload(_) = command {
         reload(&config).await?;
-        node.print_result(
-            &json!({"reloaded": true}),
+        node.print_change(
+            true,
+            json!({"reloaded": true}),
             "the manager has restarted with the new configuration",
         );
     } else {

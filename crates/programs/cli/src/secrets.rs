@@ -47,8 +47,9 @@ async fn rotate(node: &NodeArgs) -> Result<()> {
                 unreadable,
                 ..
             } = *done;
-            node.print_result(
-                &json!({"generation": generation, "sealed_anew": reencrypted, "unreadable": unreadable}),
+            node.print_change(
+                true,
+                json!({"generation": generation, "sealed_anew": reencrypted, "unreadable": unreadable}),
                 &format!("key {generation} now encrypts all secrets: {reencrypted} values were re-encrypted"),
             );
             if unreadable > 0 {

@@ -217,11 +217,12 @@ fn check_quarantine(test: &TestCluster, file_count: usize) {
         let parent = tempfile::tempdir().unwrap();
         let copy = parent.path().join("copy");
         run(test, &["files", "quarantine", "recover", entry, copy.to_str().unwrap()]);
-        run(test, &["files", "quarantine", "release", entry]);
-        let repeated = test
-            .conclave(1, &["files", "quarantine", "release", entry])
-            .unwrap_err();
-        assert!(repeated.contains("is not in quarantine"), "{repeated}");
+        for expected in [true, false] {
+            assert_eq!(
+                run(test, &["files", "quarantine", "release", entry])["changed"],
+                expected
+            );
+        }
         std::fs::read(copy.join(file)).unwrap()
     };
     for directory in &directories {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use conclave_config::NodeConfig;
-use conclave_consensus::{Backup, StoppedNode, read_backup, restore as restore_state};
+use conclave_consensus::{Backup, StoppedNode, identity_dir, read_backup, restore as restore_state};
 use conclave_node::DataDirectoryLock;
 use conclave_restore::stopped_node::{
     ensure_not_running, ensure_unused, identity, lock_stopped_data_dir, open_database, prepare_data_dir, salvage_state,
@@ -17,6 +17,9 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
 use super::{NodeArgs, stranded_agents};
+
+/// The file in the identity directory that describes the backup from which `restore` has created this node.
+const ORIGIN_FILE: &str = "restored-from";
 
 /// Writes a backup to a temporary file, verifies it by reading it back, and then renames it into place.
 pub(super) async fn backup(node: &NodeArgs, file: &Path) -> Result<()> {
@@ -54,16 +57,27 @@ pub(super) async fn backup(node: &NodeArgs, file: &Path) -> Result<()> {
         file.display(),
         summary(&backup)
     );
-    node.print_result(&backup_json(&backup, Some(bytes)), &text);
+    node.print_change(true, backup_json(&backup, Some(bytes)), &text);
     Ok(())
 }
 
 /// Restores a lost cluster on this node.
 pub(super) async fn restore(node: &NodeArgs, file: &Path, is_rehearsal: bool) -> Result<()> {
     let config = node.load()?;
+    let backup = read_backup(file).with_context(|| format!("{} cannot be restored", file.display()))?;
+    let origin_file = identity_dir(&config.data_dir).join(ORIGIN_FILE);
+    let origin = format!("{} rehearsal={is_rehearsal}\n", summary(&backup));
+    if let Some(identity) = super::existing_identity(&config)?
+        && std::fs::read_to_string(&origin_file).is_ok_and(|recorded| recorded == origin)
+    {
+        let mut value = backup_json(&backup, None);
+        value["node_id"] = json!(identity.node_id);
+        let text = "this node has already been restored from this backup; to restore it again, wipe its data_dir";
+        node.print_change(false, value, text);
+        return Ok(());
+    }
     ensure_not_running(&config).await?;
     ensure_unused(&config.data_dir)?;
-    let backup = read_backup(file).with_context(|| format!("{} cannot be restored", file.display()))?;
     let responses = backup.contact_members().await?;
     if !is_rehearsal {
         responses.check_all_stopped(
@@ -95,6 +109,8 @@ pub(super) async fn restore(node: &NodeArgs, file: &Path, is_rehearsal: bool) ->
     } else {
         "PostgreSQL is empty: restore its data and the files with `conclave backup restore` before the first start"
     };
+    let recorded = durable::write(&origin_file, origin.as_bytes(), 0o644);
+    recorded.with_context(|| format!("failed to write {}", origin_file.display()))?;
     value["node_id"] = json!(restored.node);
     value["given_up"] = json!(restored.removed_nodes);
     value["ca_certificate"] = json!(restored.ca_certificate);
@@ -107,7 +123,7 @@ pub(super) async fn restore(node: &NodeArgs, file: &Path, is_rehearsal: bool) ->
         node.config.display(),
         crate::backup::CLAIM_ADVICE
     );
-    node.print_result(&value, &text);
+    node.print_change(true, value, &text);
     Ok(())
 }
 
@@ -121,6 +137,18 @@ pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool, discards_archiv
         );
     }
     let config = node.load()?;
+    if conclave_node::running_manager(&config.data_dir)?.is_some()
+        && let Ok(inspection) = node.connect()?.1.inspect().await
+        && let [only] = inspection.nodes.as_slice()
+    {
+        let text = format!("{} is already running as a single-node cluster", only.name);
+        node.print_change(
+            false,
+            json!({"node_id": only.id, "given_up": [], "damage": null}),
+            &text,
+        );
+        return Ok(());
+    }
     let _dir = lock_stopped_data_dir(&config).await?;
     let peer_address = conclave_net::host_port(&config.node.address, config.ports.peer);
     let mut stopped = salvage_state(&config).await?;
@@ -158,7 +186,8 @@ pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool, discards_archiv
         "node_id": recovered.node, "given_up": recovered.removed_nodes, "index": recovered.index,
         "damage": recovered.damage,
     });
-    node.print_result(&value, &text);
+    let is_changed = !recovered.removed_nodes.is_empty() || recovered.damage.is_some();
+    node.print_change(is_changed, value, &text);
     Ok(())
 }
 

@@ -13,6 +13,7 @@ use serde_json::json;
 
 use super::NodeArgs;
 use super::status::fetch_status;
+use crate::state_copy::fetch_state;
 
 const TIMEOUT: FailureTimeout = FailureTimeout::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,11 +29,16 @@ pub(crate) enum UpgradeCommand {
 }
 
 pub(super) async fn run(command: UpgradeCommand) -> Result<()> {
-    let (node, upgrade) = match &command {
-        UpgradeCommand::Hold(node) => (node, hold(node).await?),
-        UpgradeCommand::Finalize(node) => (node, finalize(node).await?),
+    let (UpgradeCommand::Hold(node) | UpgradeCommand::Finalize(node)) = &command;
+    // The status may be a cached one from before the last command.
+    let before = fetch_state(node).await?;
+    let upgrade = match &command {
+        UpgradeCommand::Hold(_) => hold(node).await?,
+        UpgradeCommand::Finalize(_) => finalize(node).await?,
     };
-    node.print_result(&json!(upgrade), &upgrade.describe());
+    let was_held = before.setting_or_default(&UPGRADE_HELD);
+    let is_changed = upgrade.held != was_held || upgrade.cluster_version != before.cluster_version();
+    node.print_change(is_changed, json!(upgrade), &upgrade.describe());
     Ok(())
 }
 

@@ -11,6 +11,8 @@ use serde_json::json;
 
 use crate::cluster::{NodeArgs, identity};
 
+const DEFAULT_ACL_MODE: &str = "enabled";
+
 #[derive(Subcommand)]
 pub(crate) enum ConsulCommand {
     /// Print the management token, which can also remove nodes. It changes when a node is removed.
@@ -53,9 +55,16 @@ async fn set_acl(node: &NodeArgs, mode: AclMode) -> Result<()> {
         AclMode::Enabled => "enabled",
         AclMode::Disabled => "disabled",
     };
+    let stored = crate::state_copy::fetch_state(node)
+        .await?
+        .settings()
+        .get(CONSUL_ACL.key())
+        .cloned();
+    let is_changed = stored.unwrap_or_else(|| DEFAULT_ACL_MODE.into()) != value;
     admin.propose(CONSUL_ACL.put(&value.to_owned())).await?;
-    node.print_result(
-        &json!({"acl": value}),
+    node.print_change(
+        is_changed,
+        json!({"acl": value}),
         &format!("Consul API token authentication: {value}"),
     );
     Ok(())

@@ -1,6 +1,8 @@
 //! `conclave consul app-token`: the named tokens of the Consul API.
 
-use anyhow::{Result, bail, ensure};
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use conclave_cluster_state::Rejection;
 use conclave_cluster_state::consul::{ALL_SERVICES, NamedToken, TokenScope};
@@ -96,11 +98,31 @@ async fn create(arguments: CreateArgs) -> Result<()> {
     let (secret, token) = conclave_consul_api::new_named_token(name, scope);
     match admin.propose(CONSUL_TOKEN.of(name).swap(None, &token)).await {
         Err(ConsensusError::Rejected(Rejection::SettingChanged(_))) => {
-            bail!("the token {name} already exists; revoke it first, or choose another name")
+            return confirm_existing(node, name, &token.scope).await;
         }
         outcome => outcome?,
     };
-    node.print_result(&json!({"name": name, "token": secret}), &secret);
+    node.print_change(true, json!({"name": name, "token": secret}), &secret);
+    Ok(())
+}
+
+/// Accepts a repeated creation, which cannot show the secret again.
+async fn confirm_existing(node: &NodeArgs, name: &str, scope: &TokenScope) -> Result<()> {
+    let existing = fetch_state(node).await?.setting(&CONSUL_TOKEN.of(name))?;
+    let is_same = |other: &TokenScope| {
+        BTreeSet::from_iter(&other.key_prefixes) == BTreeSet::from_iter(&scope.key_prefixes)
+            && BTreeSet::from_iter(&other.services) == BTreeSet::from_iter(&scope.services)
+            && other.read_only == scope.read_only
+    };
+    ensure!(
+        existing.is_some_and(|token| is_same(&token.scope)),
+        "the token {name} already exists with another scope; revoke it first, or choose another name"
+    );
+    // A script may take the standard output for the secret.
+    eprintln!("the token {name} already exists, and keeps its secret; to get a new one, revoke it first");
+    if node.is_json() {
+        node.print_change(false, json!({"name": name, "token": null}), "");
+    }
     Ok(())
 }
 
@@ -135,15 +157,21 @@ async fn list(node: &NodeArgs) -> Result<()> {
 }
 
 async fn revoke(node: &NodeArgs, name: &str) -> Result<()> {
-    let exists = fetch_state(node).await?.consul_tokens().contains_key(name);
+    let state = fetch_state(node).await?;
+    if state.is_cleared(&CONSUL_TOKEN.of(name)) {
+        let text = format!("the token {name} has already been revoked");
+        node.print_change(false, json!({"revoked": name}), &text);
+        return Ok(());
+    }
     ensure!(
-        exists,
+        state.consul_tokens().contains_key(name),
         "there is no token {name:?}; `conclave consul app-token list` shows the names"
     );
     let (_, admin) = node.connect()?;
     admin.propose(CONSUL_TOKEN.of(name).clear()).await?;
-    node.print_result(
-        &json!({"revoked": name}),
+    node.print_change(
+        true,
+        json!({"revoked": name}),
         &format!("the token {name} has been revoked; its sessions and their locks stay until they end"),
     );
     Ok(())

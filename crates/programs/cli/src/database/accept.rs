@@ -101,7 +101,7 @@ pub(super) async fn run(command: AcceptCommand) -> Result<()> {
     let verdict = ExpectedDatabase::of(&state)?.judge(&found);
     let Some((code, cause)) = verdict.problem() else {
         let text = "the database is this cluster's, and current: there is nothing to accept";
-        node.print_result(&json!({"accepted": false, "cause": null}), text);
+        node.print_change(false, json!({"accepted": false, "cause": null}), text);
         return Ok(());
     };
     ensure!(verdict != Verdict::OtherServer, "{cause}. {}", code.remedy());
@@ -133,7 +133,7 @@ pub(super) async fn run(command: AcceptCommand) -> Result<()> {
         (effects.describe(), effects.to_json())
     };
     let value = json!({"accepted": command.confirm, "cause": code, "effects": details});
-    node.print_result(&value, &format!("{cause}\n{description}\n{outcome}"));
+    node.print_change(command.confirm, value, &format!("{cause}\n{description}\n{outcome}"));
     Ok(())
 }
 

@@ -171,6 +171,11 @@ impl ExtractCommand {
 async fn release(node: &NodeArgs, name: &str, is_confirmed: bool) -> Result<()> {
     let (config, admin) = node.connect()?;
     let kept = open(&config)?;
+    if !kept.list()?.iter().any(|other| other == name) {
+        let text = format!("this node keeps no directory named {name:?}");
+        node.print_change(false, json!({"released": name}), &text);
+        return Ok(());
+    }
     let path = kept.path(name)?;
     ensure!(
         is_confirmed,
@@ -191,6 +196,6 @@ async fn release(node: &NodeArgs, name: &str, is_confirmed: bool) -> Result<()> 
     let step = IrreversibleStep::new(StepKind::LostWritesReleased, &node_name, &action, evidence);
     admin.propose(step.command()).await?;
     kept.release(name).await?;
-    node.print_result(&json!({"released": name}), &format!("deleted {}", path.display()));
+    node.print_change(true, json!({"released": name}), &format!("deleted {}", path.display()));
     Ok(())
 }

@@ -122,13 +122,18 @@ async fn login(command: LoginCommand) -> Result<()> {
                 writes,
                 connections: Some(connections),
             };
-            logins.create(&login, &password).await?;
+            let is_created = logins.create(&login, &password).await?;
+            let password = is_created.then_some(password);
             let value = json!({"name": login.name, "writes": writes, "password": password, "host": host, "port": port});
+            let first_line = match &password {
+                Some(password) => format!("password: {password}"),
+                None => "the login already exists, and keeps its password".to_owned(),
+            };
             let text = format!(
-                "password: {password}\npsql 'host={host} port={port} dbname={DATABASE} user={}'",
+                "{first_line}\npsql 'host={host} port={port} dbname={DATABASE} user={}'",
                 login.name
             );
-            node.print_result(&value, &text);
+            node.print_change(is_created, value, &text);
         }
         LoginCommand::List(node) => {
             let all = open_logins(&node).await?.0.list().await?;
@@ -150,8 +155,12 @@ async fn login(command: LoginCommand) -> Result<()> {
             node.print_result(&json!(all), &text);
         }
         LoginCommand::Remove { node, name } => {
-            open_logins(&node).await?.0.remove(&name).await?;
-            node.print_result(&json!({"removed": name}), &format!("removed login {name}"));
+            let is_removed = open_logins(&node).await?.0.remove(&name).await?;
+            let text = match is_removed {
+                true => format!("removed login {name}"),
+                false => format!("there is no login {name:?}"),
+            };
+            node.print_change(is_removed, json!({"removed": name}), &text);
         }
     }
     Ok(())

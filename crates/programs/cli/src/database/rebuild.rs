@@ -11,6 +11,7 @@ use serde_json::json;
 use uuid::Uuid;
 
 use crate::cluster::{NodeArgs, fetch_status};
+use crate::state_copy::fetch_state;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long the rebuild may be impossible before the command stops waiting. A switchover is part of it.
@@ -68,8 +69,9 @@ pub(super) async fn run(node: &NodeArgs, name: &str) -> Result<()> {
         }
     }
     let elapsed = started.elapsed();
-    node.print_result(
-        &json!({"rebuilt": name, "milliseconds": elapsed.as_millis() as u64}),
+    node.print_change(
+        true,
+        json!({"rebuilt": name, "milliseconds": elapsed.as_millis() as u64}),
         &format!(
             "rebuilt the database of {name} in {:.1} s; its old data is in postgres/data.before-rebuild",
             elapsed.as_secs_f64()
@@ -82,9 +84,14 @@ pub(super) async fn cancel(node: &NodeArgs, name: &str) -> Result<()> {
     let (config, admin) = node.connect()?;
     let status = fetch_status(&config).await?;
     let target = status.node(name).with_context(|| format!("no node is named {name}"))?;
-    admin.propose(DATABASE_REBUILD.of(target.id).clear()).await?;
-    node.print_result(
-        &json!({"cancelled": name}),
+    let setting = DATABASE_REBUILD.of(target.id);
+    let request = fetch_state(node).await?.setting(&setting)?;
+    let completed = checksums(&status, name).and_then(|checksums| checksums.rebuilt.clone());
+    let is_pending = request.is_some() && request != completed;
+    admin.propose(setting.clear()).await?;
+    node.print_change(
+        is_pending,
+        json!({"cancelled": name}),
         &format!("no rebuild of {name} is requested now; a copy that has begun continues"),
     );
     Ok(())

@@ -25,13 +25,21 @@ pub(super) async fn run(node: &NodeArgs) -> Result<()> {
         bail!("this cluster uses an external database: upgrade it with its own tools");
     }
     let started = Instant::now();
-    let (version, text) = match fetch_status(&config).await {
-        Ok(status) => upgrade_through_standby(&config, &admin, &status).await?,
+    let upgraded = match fetch_status(&config).await {
+        Ok(status) if has_newest_version(&status) => None,
+        Ok(status) => Some(upgrade_through_standby(&config, &admin, &status).await?),
         Err(_not_running) => upgrade_single_node(&config).await?,
     };
+    let Some((version, text)) = upgraded else {
+        let text = "the database already uses the newest PostgreSQL that was found. To upgrade it, install a newer one \
+                    on all nodes, or add it to postgres_bin_dir, and run `conclave cluster restart --rolling`";
+        node.print_change(false, json!({"version": null}), text);
+        return Ok(());
+    };
     let elapsed = started.elapsed();
-    node.print_result(
-        &json!({"version": version, "milliseconds": elapsed.as_millis() as u64}),
+    node.print_change(
+        true,
+        json!({"version": version, "milliseconds": elapsed.as_millis() as u64}),
         &format!(
             "upgraded the database to PostgreSQL {version} in {:.1} s; the old data is in postgres/data.old*. \
              {text}, and create a new backup",
@@ -39,6 +47,15 @@ pub(super) async fn run(node: &NodeArgs) -> Result<()> {
         ),
     );
     Ok(())
+}
+
+/// Returns whether the primary has no newer version, and no other node hints at an installation that it has missed.
+fn has_newest_version(status: &ClusterStatus) -> bool {
+    let primary = status
+        .primary()
+        .and_then(|primary| primary.report.as_ref()?.managed_postgres());
+    let mut servers = status.reports().filter_map(NodeReport::managed_postgres);
+    primary.is_some() && servers.all(|server| server.newer_version.is_none())
 }
 
 /// Returns the version to upgrade to. All nodes must be healthy and have the same newer version installed.
@@ -137,9 +154,9 @@ async fn upgrade_failure(config: &NodeConfig, name: &str) -> String {
 }
 
 /// Upgrades a stopped single-node cluster. As in a restore, the new database is built next to the current one and only
-/// replaces it when it is complete.
+/// replaces it when it is complete. Returns `None` if no newer version is installed.
 #[expect(clippy::disallowed_methods, reason = "this is part of the step `DatabaseUpgraded`")]
-async fn upgrade_single_node(config: &NodeConfig) -> Result<(u32, String)> {
+async fn upgrade_single_node(config: &NodeConfig) -> Result<Option<(u32, String)>> {
     let password = superuser_password(&identity(config)?);
     let _dir = lock_stopped_data_dir(config).await?;
     let mut stopped = StoppedNode::open(&config.data_dir).await?;
@@ -148,6 +165,9 @@ async fn upgrade_single_node(config: &NodeConfig) -> Result<(u32, String)> {
     }
     let account = Account::for_children(&config.accounts.postgres)?;
     let mut database = StoppedDatabase::open(&config.data_dir, config.postgres_bin_dir.as_deref(), account)?;
+    if !database.has_newer_version() {
+        return Ok(None);
+    }
     let upgraded = database.upgrade(password).await?;
     let action = format!("an operator upgraded the database to PostgreSQL {}", upgraded.version);
     let evidence = "the cluster has no other member, and the upgraded copy is complete";
@@ -158,7 +178,7 @@ async fn upgrade_single_node(config: &NodeConfig) -> Result<(u32, String)> {
         .recover_with_database(&peer_address, upgraded.system_id, 1)
         .await?;
     database.replace(&upgraded.data)?;
-    Ok((upgraded.version, "Start this node".into()))
+    Ok(Some((upgraded.version, "Start this node".into())))
 }
 
 #[cfg(test)]

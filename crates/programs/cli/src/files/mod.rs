@@ -144,10 +144,7 @@ pub(crate) async fn run(command: FilesCommand) -> Result<ExitCode> {
             path,
             expect,
         } => put(&node, file, &path, expected(expect)).await?,
-        FilesCommand::Rm { node, path, expect } => {
-            let version = connect(&node)?.remove(&parse(&path)?, expected(expect)).await?;
-            print_change(&node, &path, "removed", version);
-        }
+        FilesCommand::Rm { node, path, expect } => remove(&node, &path, expected(expect)).await?,
         FilesCommand::Versions { node, path } => {
             let path = parse(&path)?;
             let versions = connect(&node)?.versions(&path).await?;
@@ -169,8 +166,12 @@ pub(crate) async fn run(command: FilesCommand) -> Result<ExitCode> {
         FilesCommand::Restore {
             node, path, version, ..
         } => {
-            let version = connect(&node)?.restore(&parse(&path)?, version).await?;
-            print_change(&node, &path, "restored", version);
+            let client = connect(&node)?;
+            let file = parse(&path)?;
+            let before = client.current_version(&file).await?;
+            let version = client.restore(&file, version).await?;
+            let is_changed = client.current_version(&file).await? != before;
+            print_version(&node, &path, is_changed.then_some("restored"), version);
         }
         FilesCommand::Quarantine(command) => quarantine::run(command).await?,
         FilesCommand::Scrub(node) => return scrub(&node).await,
@@ -178,11 +179,23 @@ pub(crate) async fn run(command: FilesCommand) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_change(node: &NodeArgs, path: &str, action: &str, version: u64) {
-    node.print_result(
-        &json!({ "path": path, "version": version }),
-        &format!("{path}: {action}, version {version}"),
-    );
+/// `action` is absent if the path already had that entry.
+fn print_version(node: &NodeArgs, path: &str, action: Option<&str>, version: u64) {
+    let text = format!("{path}: {}, version {version}", action.unwrap_or("unchanged"));
+    node.print_change(action.is_some(), json!({ "path": path, "version": version }), &text);
+}
+
+async fn remove(node: &NodeArgs, path: &str, expected: Expected) -> Result<()> {
+    let client = connect(node)?;
+    let file = parse(path)?;
+    if client.current_version(&file).await?.is_none() {
+        let text = format!("{path}: does not exist");
+        node.print_change(false, json!({ "path": path, "version": null }), &text);
+        return Ok(());
+    }
+    let version = client.remove(&file, expected).await?;
+    print_version(node, path, Some("removed"), version);
+    Ok(())
 }
 
 async fn restore_directory(node: &NodeArgs, path: &str, point: RestorePoint) -> Result<ExitCode> {
@@ -205,7 +218,8 @@ async fn restore_directory(node: &NodeArgs, path: &str, point: RestorePoint) -> 
         None if report.held_deletions > 0 && !point.is_dry_run => format!("{path}: restored to {}", point.time),
         None => format!("{path}: nothing was changed"),
     });
-    node.print_result(&serde_json::to_value(&report)?, &lines.join("\n"));
+    let is_changed = !point.is_dry_run && (report.version.is_some() || report.held_deletions > 0);
+    node.print_change(is_changed, serde_json::to_value(&report)?, &lines.join("\n"));
     Ok(if report.unavailable.is_empty() {
         ExitCode::SUCCESS
     } else {
@@ -216,6 +230,7 @@ async fn restore_directory(node: &NodeArgs, path: &str, point: RestorePoint) -> 
 async fn put(node: &NodeArgs, file: PathBuf, path: &str, expected: Expected) -> Result<()> {
     let client = connect(node)?;
     let destination = parse(path)?;
+    let before = client.current_version(&destination).await?;
     let version = if file.as_os_str() == "-" {
         let now = clock::now();
         let modified = Modified {
@@ -258,7 +273,8 @@ async fn put(node: &NodeArgs, file: PathBuf, path: &str, expected: Expected) -> 
             )
             .await?
     };
-    print_change(node, path, "put", version);
+    let is_changed = client.current_version(&destination).await? != before;
+    print_version(node, path, is_changed.then_some("put"), version);
     Ok(())
 }
 
@@ -325,7 +341,8 @@ async fn scrub(node: &NodeArgs) -> Result<ExitCode> {
     } else {
         "! some files are not repaired yet: see `conclave files status`".to_owned()
     });
-    node.print_result(&serde_json::to_value(&report)?, &lines.join("\n"));
+    let is_changed = report.damaged_chunks + report.damaged_files.len() + report.swept_chunks > 0;
+    node.print_change(is_changed, serde_json::to_value(&report)?, &lines.join("\n"));
     Ok(if report.healed {
         ExitCode::SUCCESS
     } else {

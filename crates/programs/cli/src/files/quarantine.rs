@@ -1,6 +1,6 @@
 //! `conclave files quarantine`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -84,13 +84,9 @@ impl Quarantine {
         })
     }
 
-    fn require(&self, entry: &str) -> Result<()> {
+    fn contains(&self, entry: &str) -> bool {
         let is_listed = self.replicated.iter().chain(&self.local).any(|listed| listed == entry);
-        ensure!(
-            is_listed || self.local_files.contains_key(entry),
-            "{entry:?} is not in quarantine: `conclave files quarantine list` shows the entries"
-        );
-        Ok(())
+        is_listed || self.local_files.contains_key(entry)
     }
 }
 
@@ -126,7 +122,10 @@ async fn list(node: &NodeArgs) -> Result<()> {
 
 async fn recover(node: &NodeArgs, entry: String, directory: &Path) -> Result<()> {
     let quarantine = Quarantine::read(node).await?;
-    quarantine.require(&entry)?;
+    ensure!(
+        quarantine.contains(&entry),
+        "{entry:?} is not in quarantine: `conclave files quarantine list` shows the entries"
+    );
     let created = std::fs::DirBuilder::new().mode(0o700).create(directory);
     created.with_context(|| format!("create {}", directory.display()))?;
     if quarantine.local.contains(&entry) {
@@ -168,11 +167,10 @@ async fn download(node: &NodeArgs, manifest: &Manifest, entry: &str, directory: 
 #[expect(clippy::disallowed_methods, reason = "an operator has named these unused entries")]
 async fn release(node: &NodeArgs, entries: &[String]) -> Result<()> {
     let quarantine = Quarantine::read(node).await?;
-    for entry in entries {
-        quarantine.require(entry)?;
-    }
+    let (present, absent): (BTreeSet<&String>, BTreeSet<&String>) =
+        entries.iter().partition(|entry| quarantine.contains(entry));
     let client = connect(node)?;
-    for entry in entries {
+    for &entry in &present {
         if quarantine.local.contains(entry) {
             conclave_runtime::remove_tree(Path::new(entry)).with_context(|| format!("delete {entry}"))?;
         } else if let Some(file) = quarantine.local_files.get(entry) {
@@ -181,10 +179,9 @@ async fn release(node: &NodeArgs, entries: &[String]) -> Result<()> {
             client.remove(&parse(entry)?, Expected::Anything).await?;
         }
     }
-    node.print_result(
-        &json!({"released": entries}),
-        &format!("deleted {} entries", entries.len()),
-    );
+    let mut lines = vec![format!("deleted {} entries", present.len())];
+    lines.extend(absent.iter().map(|entry| format!("{entry:?} is not in quarantine")));
+    node.print_change(!present.is_empty(), json!({"released": present}), &lines.join("\n"));
     Ok(())
 }
 

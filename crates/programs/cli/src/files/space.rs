@@ -24,8 +24,9 @@ pub(crate) struct SpaceArgs {
 
 pub(super) async fn run(args: SpaceArgs) -> Result<ExitCode> {
     let report = connect(&args.node)?.space(args.free, args.keep_history).await?;
+    let is_changed = report.freed_bytes.is_some_and(|bytes| bytes > 0);
     args.node
-        .print_result(&serde_json::to_value(&report)?, &describe(&report));
+        .print_change(is_changed, serde_json::to_value(&report)?, &describe(&report));
     Ok(if report.errors.is_empty() {
         ExitCode::SUCCESS
     } else {

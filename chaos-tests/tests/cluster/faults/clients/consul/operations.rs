@@ -92,7 +92,7 @@ async fn a_planned_stop_hides_no_service_and_a_removal_locks_out_no_application(
             .filter(|(status, _)| *status == 403)
     };
     wait_for("the revocation", TIMEOUT, is_revoked).await;
-    assert!(test.conclave(2, &["consul", "app-token", "revoke", "shop"]).is_err());
+    assert!(test.conclave(2, &["consul", "app-token", "revoke", "shpo"]).is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,6 +8,7 @@ use conclave_status::NodeReport;
 use serde_json::json;
 
 use crate::cluster::{NodeArgs, fetch_status};
+use crate::state_copy::fetch_state;
 
 pub(super) fn validate(config: &NodeConfig, name: &str, value: Option<&str>) -> Result<()> {
     if config.external_database.is_some() && value.is_some() {
@@ -26,6 +27,9 @@ pub(super) fn command(name: &str, value: Option<&str>) -> conclave_cluster_state
 pub(super) async fn put(node: &NodeArgs, name: &str, value: Option<&str>) -> Result<()> {
     let (config, admin) = node.connect()?;
     validate(&config, name, value)?;
+    let state = fetch_state(node).await?;
+    let stored = state.settings().get(POSTGRES_PARAMETER.of(name).key());
+    let is_changed = stored.and_then(serde_json::Value::as_str) != value;
     admin.propose(command(name, value)).await?;
     let text = match &value {
         Some(value) => format!("{name} is {value}"),
@@ -35,7 +39,7 @@ pub(super) async fn put(node: &NodeArgs, name: &str, value: Option<&str>) -> Res
         "{text}; `conclave cluster settings list` shows whether this needs a restart, and `conclave cluster \
          restart --rolling --postgres-only` performs one"
     );
-    node.print_result(&json!({"name": name, "value": value}), &text);
+    node.print_change(is_changed, json!({"name": name, "value": value}), &text);
     Ok(())
 }
 
