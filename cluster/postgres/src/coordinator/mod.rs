@@ -393,6 +393,9 @@ fn switchover(
     if let Some(candidate) = &change.candidate {
         return promote(view, config, epoch, candidate);
     }
+    if is_stepping_down(view, config, epoch, to) {
+        return choose_candidate(view, config, epoch, to);
+    }
     if needs_election(view, config) {
         return claim(view, ChangeKind::Failover);
     }
@@ -425,6 +428,14 @@ fn switchover(
             .collect();
     }
     vec![Action::SendCommand(config.primary, DriverCommand::Drain { epoch })]
+}
+
+/// Returns whether the primary's server may be down only because a switchover has ordered it to step down. While
+/// another member is down, the election must wait until that server is back as a standby.
+fn is_stepping_down(view: &CoordinatorView<'_>, config: &ReplicationConfig, epoch: u64, successor: NodeId) -> bool {
+    let has_promised = |node| observation(view, node).is_some_and(|observed| observed.promised_epoch >= epoch);
+    let is_in_time = view.change_age_ms <= view.scaled_for(config.primary, PROMOTION_TIMEOUT_MS);
+    is_in_time && is_available_standby(view, successor) && has_promised(successor) && has_promised(config.primary)
 }
 
 /// Orders the candidate to promote itself and the other nodes to follow it, until the candidate serves clients.

@@ -88,6 +88,27 @@ fn healthy_cluster_keeps_its_primary() {
     });
 }
 
+/// The election then needs the promise of the former primary, whose server restarts as a standby.
+#[test]
+fn switchover_without_a_spare_node_does_not_become_a_failover() {
+    for_each_cluster(|world, seed| {
+        let primary = world.primary();
+        let mut standbys = world.members();
+        standbys.retain(|id| *id != primary);
+        let to = standbys.remove(0);
+        for stopped in standbys.iter().take(standbys.len().div_ceil(2)) {
+            world.node(*stopped).stop_manager();
+        }
+        world.run_for(HEALING_MS);
+        let epoch = world.raft.latest().last_epoch;
+        world.operator_command(DatabaseCommand::Switchover { to });
+        world.run_for(HEALING_MS);
+        assert_ne!(world.primary(), primary, "seed {seed}");
+        assert_eq!(world.raft.latest().last_epoch, epoch + 1, "seed {seed}");
+        world.assert_accepts_writes(seed);
+    });
+}
+
 #[test]
 fn primary_with_a_blocked_port_is_replaced() {
     for_each_cluster(|world, seed| {
