@@ -61,6 +61,9 @@ pub struct Inspection {
     /// The nodes that must not get new work.
     #[serde(default)]
     pub drained: Vec<NodeId>,
+    /// Whether automatic failover is paused. Version 0.6 does not say.
+    #[serde(default)]
+    pub is_failover_paused: Option<bool>,
     /// The conditions that the nodes have reported.
     #[serde(default)]
     pub conditions: BTreeMap<NodeId, NodeCondition>,
@@ -126,6 +129,7 @@ impl Inspection {
             backup_target: state.setting(&BACKUP_TARGET).ok().flatten(),
             backup_cleanup: state.setting(&BACKUP_CLEANUP).ok().flatten(),
             restore_origin: state.setting(&RESTORE_ORIGIN).ok().flatten(),
+            is_failover_paused: Some(crate::is_failover_paused(state)),
             is_copy: state.is_copy(),
             is_superseded: state.is_superseded(),
             restore_hold: state.setting(&RESTORE_HOLD).ok().flatten(),

@@ -99,7 +99,8 @@ async fn single_node_takes_work_while_waiting_and_timeout_keeps_an_operators_dra
     api.run("other", "install", json!({})).await;
     restart.kill().unwrap();
     restart.wait().unwrap();
-    let refused = test.conclave(1, &["cluster", "restart", "--rolling"]).unwrap_err();
+    let other_restart = ["cluster", "restart", "--rolling", "--postgres-only"];
+    let refused = test.conclave(1, &other_restart).unwrap_err();
     assert!(
         refused.contains("already running"),
         "the restart outlives its command: {refused}"

@@ -15,13 +15,29 @@ pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> 
     let (config, admin) = node.connect()?;
     let started = Instant::now();
     let inspection = admin.inspect().await?;
-    let id = inspection.node(name)?.id;
+    let record = inspection.node(name)?;
+    let id = record.id;
+    let was_drained = inspection.drained.contains(&id);
+    let print_result = |changed: bool, text: &str| {
+        let milliseconds = started.elapsed().as_millis() as u64;
+        node.print_result(
+            &json!({"drained": name, "milliseconds": milliseconds, "changed": changed}),
+            text,
+        );
+    };
+    if was_drained && !record.alive {
+        print_result(false, &format!("{name} is already drained, and is not running"));
+        return Ok(());
+    }
+    let mut changed = !was_drained;
     let report = |text: &str| {
         if !node.is_json() {
             eprintln!("{text}");
         }
     };
-    admin.set_drained(id, true).await?;
+    if !was_drained {
+        admin.set_drained(id, true).await?;
+    }
     if !inspection
         .nodes
         .iter()
@@ -38,6 +54,7 @@ pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> 
             Some(successor) => {
                 report(&format!("making {} the active node …", successor.name));
                 admin.make_active(&successor).await?;
+                changed = true;
             }
             None => report(&format!(
                 "no other node can become active, so the API is unavailable while {name} is down"
@@ -76,10 +93,7 @@ pub(super) async fn drain(node: &NodeArgs, name: &str, timeout: Option<u64>) -> 
         "and can be stopped"
     };
     let text = format!("{name} is drained {verdict}; afterwards, run `conclave cluster undrain {name}`");
-    node.print_result(
-        &json!({"drained": name, "milliseconds": started.elapsed().as_millis() as u64}),
-        &text,
-    );
+    print_result(changed, &text);
     Ok(())
 }
 
@@ -104,8 +118,22 @@ fn remaining_work(status: &ClusterStatus, name: &str) -> Option<String> {
 
 pub(super) async fn undrain(node: &NodeArgs, name: &str) -> Result<()> {
     let (_, admin) = node.connect()?;
-    let id = admin.inspect().await?.node(name)?.id;
-    admin.set_drained(id, false).await?;
-    node.print_result(&json!({"undrained": name}), &format!("{name} takes work again"));
+    let inspection = admin.inspect().await?;
+    let id = inspection.node(name)?.id;
+    let was_drained = inspection.drained.contains(&id);
+    if was_drained {
+        admin.set_drained(id, false).await?;
+    }
+    let (changed, text) = if inspection.data_nodes.is_replaced(id) {
+        (
+            false,
+            format!("{name} takes no work, because another node has replaced it"),
+        )
+    } else if was_drained {
+        (true, format!("{name} takes work again"))
+    } else {
+        (false, format!("{name} was not drained"))
+    };
+    node.print_result(&json!({"undrained": name, "changed": changed}), &text);
     Ok(())
 }

@@ -31,7 +31,18 @@ pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool, workflow_timeo
         postgres_only,
         workflow_timeout_seconds: workflow_timeout,
     };
-    let restart = start_restart(&admin, options, &status).await?;
+    let running = RollingRestart::in_progress(&status).filter(|running| running.options == options);
+    let changed = running.is_none();
+    let restart = match running {
+        Some(running) => {
+            eprintln!(
+                "following the rolling restart that is already running: {}",
+                running.message
+            );
+            running
+        }
+        None => start_restart(&admin, options, &status).await?,
+    };
     if status.nodes.len() > 1 && status.failure_tolerance == 0 {
         eprintln!("warning: the cluster cannot spare a node, so writes will pause during each restart");
     }
@@ -59,8 +70,14 @@ pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool, workflow_timeo
     }
     let elapsed = started.elapsed();
     let milliseconds = elapsed.as_millis() as u64;
+    let result = json!({
+        "restarted": restart.restarted,
+        "postgres_only": postgres_only,
+        "milliseconds": milliseconds,
+        "changed": changed,
+    });
     node.print_result(
-        &json!({"restarted": restart.restarted, "postgres_only": postgres_only, "milliseconds": milliseconds}),
+        &result,
         &format!("{}, in {:.1} s", restart.message, elapsed.as_secs_f64()),
     );
     Ok(())
@@ -69,11 +86,15 @@ pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool, workflow_timeo
 pub(super) async fn cancel(node: &NodeArgs) -> Result<()> {
     let (config, admin) = node.connect()?;
     let running = RollingRestart::in_progress(&fetch_status(&config).await?);
-    let restart = running.context("no rolling restart is running")?;
+    let Some(restart) = running else {
+        let result = json!({"cancelled": false, "restarted": [], "changed": false});
+        node.print_result(&result, "no rolling restart is running");
+        return Ok(());
+    };
     let mut follower = Follower::new(node, config, admin, restart);
     follower.cancel().await?;
     node.print_result(
-        &json!({"cancelled": true, "restarted": follower.restart.restarted}),
+        &json!({"cancelled": true, "restarted": follower.restart.restarted, "changed": true}),
         "the rolling restart has ended",
     );
     Ok(())
