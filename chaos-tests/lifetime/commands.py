@@ -10,7 +10,7 @@ REFERENCE = Path(__file__).parents[2] / "docs/reference/cli.md"
 EXEMPTIONS = {
     "It does not change a cluster": """
         status, version, completion, doctor, support-bundle, config check, admin broker-login, consul token,
-        cluster nodes, cluster status, cluster watch, cluster join-token list, cluster settings show,
+        cluster nodes, cluster status, cluster watch, cluster history, cluster join-token list, cluster settings show,
         cluster settings list, cluster settings export, backup list, backup check, backup hold list, files status,
         files ls, files cat, files versions, files quarantine list, files quarantine recover, database login list,
         database lost-writes list, database lost-writes dump, database lost-writes extract, snapshot check,

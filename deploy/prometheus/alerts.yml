@@ -114,11 +114,11 @@ groups:
           description: "/v1/cluster/availability lists the outages."
 
       - alert: ConclaveDrillFailed
-        expr: min by (job) (conclave_drill_passed) == 0
+        expr: min by (job) (conclave_drill_passed) == 0 or min by (job) (conclave_drill_kind_passed) == 0
         labels: {severity: error}
         annotations:
-          summary: "The last drill of {{ $labels.job }} has failed"
-          description: "Read its report on the console's Cluster page, and run `conclave drill` again."
+          summary: "The last drill of {{ $labels.job }}, or its last test of one kind of fault, has failed"
+          description: "`conclave status` names the kind. Read its report on the console's Cluster page, and repeat it."
 
       # This limit suits a monthly drill. A cluster that has never had a drill has no such metric.
       - alert: ConclaveDrillOverdue
@@ -127,6 +127,18 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has had no drill for 35 days"
           description: "Run `conclave drill`, and check `drills.schedule`."
+
+      # This limit suits a quarterly drill. If only switchovers were ever tried, the time counts from the first drill.
+      - alert: ConclaveFaultDrillOverdue
+        expr: |
+          time() - (
+            max by (job) (conclave_drill_kind_timestamp_seconds{kind!~"switchover|restore"})
+            or max by (job) (conclave_drill_oldest_timestamp_seconds)
+          ) > 100 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "No drill of {{ $labels.job }} has tried a real fault for 100 days"
+          description: "Scheduled drills only move the primary. Run `conclave drill`."
 
       # Every node reports the figures of the whole cluster, so the rules below use max and not sum.
       - alert: ConclaveExecutionsFailing

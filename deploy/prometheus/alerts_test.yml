@@ -141,6 +141,59 @@ tests:
         eval_time: 12m
         exp_samples: [{labels: '{alertname="ConclaveDrillOverdue"}', value: 1}]
 
+  - name: the last real fault becomes 100 days old while switchovers run
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_drill_timestamp_seconds{job="conclave", instance="a"}'
+        values: "0x20"
+      - series: 'conclave_drill_kind_timestamp_seconds{job="conclave", instance="a", kind="switchover"}'
+        values: "0x20"
+      - series: 'conclave_drill_oldest_timestamp_seconds{job="conclave", instance="a"}'
+        values: "-30000000x20"
+      - series: 'conclave_drill_kind_timestamp_seconds{job="conclave", instance="a", kind="kill"}'
+        values: "-8639400x20"
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="ConclaveFaultDrillOverdue"}', value: 1}]
+
+  - name: only switchovers have run for 100 days
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_drill_timestamp_seconds{job="conclave", instance="a"}'
+        values: "0x20"
+      - series: 'conclave_drill_kind_timestamp_seconds{job="conclave", instance="a", kind="switchover"}'
+        values: "0x20"
+      - series: 'conclave_drill_oldest_timestamp_seconds{job="conclave", instance="a"}'
+        values: "-8639400x20"
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="ConclaveFaultDrillOverdue"}', value: 1}]
+
+  - name: a switchover passes after a real fault has failed
+    interval: 1m
+    input_series:
+      - *up
+      - *no_causes
+      - *no_backups
+      - series: 'conclave_drill_passed{job="conclave", instance="a"}'
+        values: 1x20
+      - series: 'conclave_drill_kind_passed{job="conclave", instance="a", kind="kill"}'
+        values: 0x20
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="ConclaveDrillFailed"}', value: 1}]
+
   - name: the first install fails
     interval: 1m
     input_series:

@@ -7,8 +7,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::ClusterState;
 use crate::settings::{CONFIGURATION, SettingError};
+use crate::{ClusterState, Origin};
 
 /// All configuration keys of the cluster. They are one setting, so that a change of several keys is atomic.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -29,6 +29,8 @@ pub struct ConfigurationChange {
     pub revision: u64,
     pub at: jiff::Timestamp,
     pub text: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
 }
 
 /// The retention settings in one node's configuration file.

@@ -20,6 +20,8 @@ use crate::backup::{
 use crate::configuration::{NodeRetention, StoredConfiguration};
 use crate::consul::NamedToken;
 use crate::database_identity::{DatabaseAcceptance, DatabaseToken};
+use crate::origin::RecordedRequest;
+use crate::planned::{PlannedStop, PlannedSwitchover, PlannedTransfer};
 use crate::{
     ClientFacingCa, ClusterState, Command, JoinAttempt, MemberGeneration, NodeCondition, NodeId, NodeMove,
     StoredReusableToken,
@@ -87,6 +89,16 @@ pub const ROLLING_RESTART_CANCELLED: Setting<String> = Setting::new("rolling_res
 pub const WEBHOOK_POSITION: SettingFamily<u64> = SettingFamily::new("history.webhook.");
 /// The ID of the latest irreversible step that the event history contains, by kind and subject.
 pub const STEP_IN_HISTORY: SettingFamily<uuid::Uuid> = SettingFamily::new("history.confirmed_step.");
+/// The ID of the last event in the history's archive.
+pub const HISTORY_ARCHIVED: Setting<u64> = Setting::new("history.archived");
+/// The origin of the latest request for each topic.
+pub const REQUEST_ORIGIN: SettingFamily<RecordedRequest> = SettingFamily::new("history.request.");
+/// The slots of the recent requests to move the primary.
+pub const PLANNED_SWITCHOVER: SettingFamily<PlannedSwitchover> = SettingFamily::new("history.planned_switchover.");
+/// The latest request to move the leadership.
+pub const PLANNED_TRANSFER: Setting<PlannedTransfer> = Setting::new("history.planned_transfer");
+/// The latest clean stop of each node.
+pub const PLANNED_STOP: SettingFamily<PlannedStop> = SettingFamily::new("history.planned_stop.");
 /// The time from which the outage history is complete.
 pub const OUTAGES_SINCE: Setting<jiff::Timestamp> = Setting::new("history.outages_since");
 /// The ID of the latest drill, and whether it passed.
@@ -171,6 +183,11 @@ pub const fn irreversible_step<T>() -> SettingFamily<T> {
 /// The slots of the event history.
 pub const fn history_event<T>() -> SettingFamily<T> {
     SettingFamily::new("history.event.")
+}
+
+/// The archived events, by their date in UTC.
+pub const fn history_day<T>() -> SettingFamily<T> {
+    SettingFamily::new("history.day.")
 }
 
 /// The write outages, by the date in UTC on which they ended.

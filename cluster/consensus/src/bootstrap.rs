@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use conclave_cluster_state::configuration::StoredConfiguration;
 use conclave_cluster_state::settings::CLUSTER_VERSION;
-use conclave_cluster_state::{Command, NodeId, NodePorts, Proposal, RequestId, codec};
+use conclave_cluster_state::{Command, NodeId, NodePorts, Proposal, RequestId, RequestTopic, codec};
 use conclave_net::{
     CaBundle, CertificateAuthority, ClusterKey, Credentials, JoinSecret, MemberKeys, NodeIdentity, join_channel,
     new_key_and_request,
@@ -110,6 +110,9 @@ pub fn bootstrap_cluster_with_key(
     let cluster_id = identity.cluster_id.clone();
     let mut settings = BTreeMap::from([CLUSTER_VERSION.entry(&conclave_types::CLUSTER_VERSION)]);
     settings.extend(options.settings.clone());
+    if let Some(origin) = crate::process_origin() {
+        settings.extend([RequestTopic::ClusterCreation.entry(origin, clock::now())]);
+    }
     let command = Command::Bootstrap {
         cluster_id: cluster_id.clone(),
         ca_certificate: authority.certificate_pem().to_owned(),

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use conclave_cluster_state::{ClusterState, Command, Interest, NodeId, Proposal, Rejection, RequestId, Response};
+use conclave_cluster_state::{
+    ClusterState, Command, Interest, NodeId, Origin, Proposal, Rejection, RequestId, Response,
+};
 use conclave_net::{JoinSecret, NodeIdentity, PeerConnector};
 use conclave_proto::consensus::ReportRequest;
 use conclave_proto::consensus::membership_client::MembershipClient;
@@ -511,10 +513,13 @@ async fn wait_for_new_leader(server_metrics: &mut ServerMetrics, leader: Option<
 
 /// Administrative client for a running node. It authenticates with that node's own identity, and the CLI on the node's
 /// machine uses it.
+#[derive(Clone)]
 pub struct AdminClient {
     pub(crate) channel: Channel,
     proposals: ProposalStream,
     pub(crate) identity: NodeIdentity,
+    /// The origin that the history shows for this client's changes.
+    pub(crate) origin: Option<Origin>,
 }
 
 impl AdminClient {
@@ -539,6 +544,7 @@ impl AdminClient {
             channel,
             proposals,
             identity,
+            origin: crate::process_origin(),
         })
     }
 
@@ -547,6 +553,9 @@ impl AdminClient {
     /// # Errors
     /// The same as [`Consensus::propose`].
     pub async fn propose(&self, command: Command) -> Result<Response, ConsensusError> {
+        if let Some(announcement) = self.announcement_of(&command).await? {
+            self.propose_fenced(None, announcement).await?;
+        }
         self.propose_fenced(None, command).await
     }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use conclave_cluster_state::settings::{STEP_IN_HISTORY, Setting, SettingError, SettingFamily, irreversible_step};
-use conclave_cluster_state::{ClusterState, Command, Proposal, RequestId};
+use conclave_cluster_state::{ClusterState, Command, Origin, Proposal, RequestId};
 use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock, durable};
 use serde::{Deserialize, Serialize};
@@ -69,6 +69,9 @@ pub struct IrreversibleStep {
     pub subject: String,
     /// The action and its evidence.
     pub text: String,
+    /// The command or the request that took the step. It is absent if a manager acted by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
 }
 
 impl IrreversibleStep {
@@ -81,6 +84,7 @@ impl IrreversibleStep {
             kind: kind.name().to_owned(),
             subject: subject.to_owned(),
             text: Self::describe(action, evidence),
+            origin: crate::process_origin(),
         }
     }
 
@@ -122,12 +126,20 @@ impl IrreversibleStep {
         state.settings().contains_key(setting.key())
     }
 
+    /// Returns the latest step of each kind and subject.
+    pub fn all(state: &ClusterState) -> impl Iterator<Item = Result<Self, SettingError>> + '_ {
+        Self::keys(state).filter_map(move |key| state.setting(&LATEST_STEP.of(key)).transpose())
+    }
+
     /// Returns the committed steps that the leader has not copied into the history yet.
     pub fn pending(state: &ClusterState) -> impl Iterator<Item = Result<Self, SettingError>> + '_ {
+        Self::keys(state).filter_map(move |key| Self::pending_at(state, key).transpose())
+    }
+
+    fn keys(state: &ClusterState) -> impl Iterator<Item = &str> {
         let prefix = LATEST_STEP.prefix();
         let settings = state.settings().range(prefix.to_owned()..);
-        let keys = settings.map_while(move |(key, _)| key.strip_prefix(prefix));
-        keys.filter_map(move |key| Self::pending_at(state, key).transpose())
+        settings.map_while(move |(key, _)| key.strip_prefix(prefix))
     }
 
     /// Returns the command with which the leader confirms that the step is in the history.

@@ -13,6 +13,7 @@
 
 mod addresses;
 mod admission;
+mod attribution;
 mod backup;
 mod bootstrap;
 mod certificates;
@@ -70,6 +71,7 @@ mod vote_message;
 mod wire;
 
 pub use addresses::set_addresses;
+pub use attribution::{process_origin, set_process_origin};
 pub use backup::{Backup, StateBackupMetadata, read_backup};
 pub use bootstrap::{
     BootstrapOptions, BootstrappedCluster, FIRST_NODE_ID, JoinOptions, JoinedCluster, ReplacementPolicy,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use conclave_cluster_state::settings::LEAVING_NODE;
-use conclave_cluster_state::{Command, NodeId, NodeRecord, Rejection};
+use conclave_cluster_state::{Command, NodeId, NodeRecord, Origin, Rejection};
 use conclave_net::{PeerConnector, host_port};
 use conclave_proto::files::CheckScope;
 use conclave_runtime::FailureTimeout;
@@ -26,6 +26,13 @@ const STEP_ASIDE_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const OPERATOR: &str = "an operator";
 const MAX_PATHS_IN_HISTORY: usize = 6;
+
+/// The initiator of a removal, as the history shows it.
+#[derive(Clone, Copy)]
+struct Requester<'a> {
+    name: &'a str,
+    origin: Option<&'a Origin>,
+}
 
 /// The connection through which a removal reaches the cluster.
 #[derive(Clone, Copy)]
@@ -190,7 +197,7 @@ impl Connection<'_> {
     async fn remove(
         self,
         node: &NodeRecord,
-        requester: &str,
+        requester: Requester<'_>,
         data_loss: DataLoss,
         timeout: Duration,
     ) -> Result<LocalData, ConsensusError> {
@@ -254,13 +261,14 @@ impl Connection<'_> {
     async fn commit_removal(
         self,
         node: &NodeRecord,
-        requester: &str,
+        requester: Requester<'_>,
         evidence: &str,
         members: Vec<NodeId>,
     ) -> Result<(), ConsensusError> {
         // The record comes first, because a node that has removed itself cannot commit anything.
-        let action = format!("{requester} is removing {} from the cluster", node.name);
-        let step = IrreversibleStep::new(StepKind::NodeRemoved, &node.name, &action, evidence);
+        let action = format!("{} is removing {} from the cluster", requester.name, node.name);
+        let mut step = IrreversibleStep::new(StepKind::NodeRemoved, &node.name, &action, evidence);
+        step.origin = requester.origin.cloned();
         self.propose(step.command()).await?;
         self.propose(Command::RemoveNodeAmong { node: node.id, members }).await
     }
@@ -285,8 +293,12 @@ impl AdminClient {
     /// [`ConsensusError::Setup`] if the node cannot be spared, and [`ConsensusError::Rejected`] for the primary's node
     /// and the last node.
     pub async fn remove(&self, node: &NodeRecord, data_loss: DataLoss) -> Result<LocalData, ConsensusError> {
+        let requester = Requester {
+            name: OPERATOR,
+            origin: self.origin(),
+        };
         Connection::Client(self)
-            .remove(node, OPERATOR, data_loss, COMMAND_TIMEOUT)
+            .remove(node, requester, data_loss, COMMAND_TIMEOUT)
             .await
     }
 
@@ -320,6 +332,21 @@ impl Consensus {
         node: &NodeRecord,
         timeout: Duration,
     ) -> Result<(), ConsensusError> {
+        self.remove_node_on_request(requester, None, node, timeout).await
+    }
+
+    /// Removes a node like [`Self::remove_node_for`]. Without an `origin`, the history shows a replacement.
+    ///
+    /// # Errors
+    /// The same as [`AdminClient::remove`].
+    pub async fn remove_node_on_request(
+        &self,
+        name: &str,
+        origin: Option<&Origin>,
+        node: &NodeRecord,
+        timeout: Duration,
+    ) -> Result<(), ConsensusError> {
+        let requester = Requester { name, origin };
         Connection::Member(self)
             .remove(node, requester, DataLoss::Refuse, timeout)
             .await

@@ -167,6 +167,10 @@ impl AdminClient {
     /// or a competing vote has prevented.
     async fn move_leadership(&self, target: &NodeRecord) -> Result<(), ConsensusError> {
         let deadline = Instant::now() + MOVE_TIMEOUT;
+        // The primary has already moved, so a missing label must not keep the leadership from following it.
+        if let Err(error) = self.announce_transfer(target.id).await {
+            tracing::warn!(%error, "failed to announce the leadership transfer; the history will show an election");
+        }
         loop {
             let requested = self.transfer_leadership(target.id).await;
             let moved = |inspection: &Inspection| inspection.leader == Some(target.id);

@@ -338,15 +338,16 @@ impl CoordinatorTask {
     }
 }
 
-/// Records the trigger once the failover has finished, so that the record does not delay it.
+/// Records the trigger during the promotion. The record then does not delay the election, and the history has it when
+/// the new primary appears.
 async fn record_trigger(consensus: Consensus, timeline: u32, trigger: FailoverTrigger) {
     let mut states = consensus.state();
-    let is_replaced = |state: &Arc<ClusterState>| {
+    let is_decided = |state: &Arc<ClusterState>| {
         let config = state.database().replication_config.as_ref();
-        config.is_some_and(|config| config.timeline != timeline)
+        state.database().chosen.is_some() || config.is_some_and(|config| config.timeline != timeline)
     };
-    let has_finished = states.wait_for(is_replaced).await.is_ok();
-    if has_finished && let Err(error) = consensus.propose(trigger.store_command(timeline)).await {
+    let has_candidate = states.wait_for(is_decided).await.is_ok();
+    if has_candidate && let Err(error) = consensus.propose(trigger.store_command(timeline)).await {
         tracing::warn!(%error, ?trigger, "failed to record the trigger of a failover");
     }
 }

@@ -37,7 +37,7 @@ impl AvailabilityQuery {
     }
 }
 
-fn parse_time(name: &str, text: Option<&str>) -> Result<Option<Timestamp>, String> {
+pub(crate) fn parse_time(name: &str, text: Option<&str>) -> Result<Option<Timestamp>, String> {
     let Some(text) = text else { return Ok(None) };
     let time = text.parse().or_else(|_| format!("{text}T00:00:00Z").parse());
     time.map(Some)

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::drill_results::DrillResultCache;
 use crate::history::Head;
 use crate::peer_reports::{PeerReports, PeerResponse, ReportError};
 
@@ -52,6 +53,7 @@ pub struct StatusCollector {
     in_progress: Arc<Mutex<Option<WeakShared<Collection>>>>,
     leaderless_since: watch::Receiver<Option<Instant>>,
     own_fault: Arc<Mutex<Weak<RunningDrill>>>,
+    drill_results: DrillResultCache,
 }
 
 impl StatusCollector {
@@ -67,6 +69,7 @@ impl StatusCollector {
             in_progress: Arc::default(),
             leaderless_since,
             own_fault: Arc::default(),
+            drill_results: DrillResultCache::default(),
         }
     }
 
@@ -177,6 +180,8 @@ impl StatusCollector {
             database: state.database().replication_config.clone(),
             virtual_ip: None,
             drill: self.running_drill(state),
+            last_drills: self.drill_results.get(state),
+            stopped_nodes: state.stopped_nodes(clock::now()),
             files_version: state.files().version(),
             causes: Vec::new(),
             nodes: Vec::new(),

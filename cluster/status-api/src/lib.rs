@@ -7,6 +7,7 @@
 
 mod availability;
 mod collect;
+mod drill_results;
 mod events;
 mod feed;
 mod history;
@@ -28,7 +29,7 @@ use prometheus::Registry;
 pub use collect::StatusCollector;
 pub use events::ClusterEvent;
 pub use feed::ClusterEventFeed;
-pub use history::{Webhook, WebhookError, WebhookStatus};
+pub use history::{EventKind, HistoryEvent, HistoryPage, Webhook, WebhookError, WebhookStatus};
 pub use metrics::sample_status;
 pub use restart::{start_restart, start_restart_driver, stored_restart};
 

@@ -10,18 +10,20 @@ use axum::response::{Html, IntoResponse, Json, Response};
 use axum::routing::get;
 use conclave_cluster_state::settings::SettingError;
 use conclave_runtime::clock;
-use conclave_status::{DrillReport, PrimaryChangeRecord, SignedDrillReport};
+use conclave_status::{DrillReport, Period, PrimaryChangeRecord, SignedDrillReport};
 use futures::{StreamExt, stream};
 use http::{HeaderMap, StatusCode, header};
-use serde::Deserialize;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
 use crate::StatusApi;
-use crate::history::{Head, HistoryEvent, HistoryPage, MIN_OUTAGE, events_after};
+use crate::availability::parse_time;
+use crate::history::{Head, HistoryEvent, HistoryPage, MIN_OUTAGE, archive, events_after};
 
 /// Minimum delay between two checks for new events.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Limits how many lists of drill reports are encoded concurrently.
+/// Limits how many lists of drill reports or of archived events are encoded concurrently.
 static LIST_PERMITS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(2);
 
 pub(crate) fn router() -> Router<StatusApi> {
@@ -40,23 +42,65 @@ pub(crate) fn router() -> Router<StatusApi> {
 struct HistoryQuery {
     #[serde(default)]
     after: u64,
+    since: Option<String>,
+    until: Option<String>,
 }
 
-async fn history(
-    State(api): State<StatusApi>,
-    Query(query): Query<HistoryQuery>,
-) -> Result<Json<HistoryPage>, Failure> {
+impl HistoryQuery {
+    fn period(&self) -> Result<Option<Period>, String> {
+        let since = parse_time("since", self.since.as_deref())?;
+        let until = parse_time("until", self.until.as_deref())?;
+        if since.is_none() && until.is_none() {
+            return Ok(None);
+        }
+        let from = since.unwrap_or(Timestamp::MIN);
+        let to = until.unwrap_or(Timestamp::MAX);
+        if from > to {
+            return Err("since must not be later than until".into());
+        }
+        Ok(Some(Period { from, to }))
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct HistoryStreamQuery {
+    #[serde(default)]
+    after: u64,
+}
+
+async fn history(State(api): State<StatusApi>, Query(query): Query<HistoryQuery>) -> Result<Response, Failure> {
+    let period = query.period().map_err(|reason| (StatusCode::BAD_REQUEST, reason))?;
     let state = api.consensus.state().borrow().clone();
+    if let Some(period) = period {
+        return encode_large(move || archive::search(&state, period.from, period.to, query.after)).await;
+    }
     let items: Result<_, _> = events_after(&state, query.after).collect();
-    Ok(Json(HistoryPage {
+    let page = HistoryPage {
         items: items.map_err(undecodable)?,
         last_id: Head::read(&state).map_err(undecodable)?.last_id,
-    }))
+        ..HistoryPage::default()
+    };
+    Ok(Json(page).into_response())
+}
+
+/// Reads and encodes records of several megabytes without blocking the status port.
+async fn encode_large<T: Serialize>(
+    read: impl FnOnce() -> Result<T, SettingError> + Send + 'static,
+) -> Result<Response, Failure> {
+    let permit = LIST_PERMITS.acquire().await;
+    // The task keeps the permit, because it continues if the client disconnects.
+    let encode = move || {
+        let _permit = permit;
+        read().map(Json).map_err(undecodable).into_response()
+    };
+    let response = tokio::task::spawn_blocking(encode).await;
+    response.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
 async fn history_stream(
     State(api): State<StatusApi>,
-    Query(query): Query<HistoryQuery>,
+    Query(query): Query<HistoryStreamQuery>,
     headers: HeaderMap,
 ) -> Response {
     let after = match headers.get("last-event-id") {
@@ -132,14 +176,7 @@ struct DrillsQuery {
 async fn drills(State(api): State<StatusApi>, Query(query): Query<DrillsQuery>) -> Result<Response, Failure> {
     let state = api.consensus.state().borrow().clone();
     let limit = query.limit.unwrap_or(usize::MAX);
-    // The reports of 13 months can have several megabytes.
-    let encode = move || {
-        let reports = DrillReport::newest(&state, limit, clock::now());
-        reports.map(Json).map_err(undecodable).into_response()
-    };
-    let _permit = LIST_PERMITS.acquire().await;
-    let response = tokio::task::spawn_blocking(encode).await;
-    response.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+    encode_large(move || DrillReport::newest(&state, limit, clock::now())).await
 }
 
 async fn signed_drill(State(api): State<StatusApi>, Path(id): Path<u64>) -> Result<Json<SignedDrillReport>, Failure> {

@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use conclave_cluster_state::{Origin, Trigger};
 use conclave_openapi::adapt_to_generators;
 use conclave_status::example::{assessed, stop};
 use conclave_status::{
@@ -119,6 +120,10 @@ fn example_primary_change() -> PrimaryChangeRecord {
         is_planned: false,
         trigger: Some(FailoverTrigger::ManagerStopped),
         drill: Some(12),
+        origin: Some(Origin {
+            drill: Some(12),
+            ..Origin::new(Trigger::Drill).by("alice")
+        }),
     }
 }
 
@@ -181,7 +186,9 @@ fn openapi() -> Value {
             Timestamp::UNIX_EPOCH,
             "node3",
             "node3 is down".into(),
+            Origin::new(Trigger::Failure).because("it does not respond to the leader"),
         )
+        .published()
     };
     let live = ClusterEvent {
         number: 7,
@@ -225,6 +232,18 @@ fn openapi() -> Value {
         "A date or a time. The default is 30 days before `to`.",
     );
     let to = parameter("to", "query", "string", "A date or a time. The default is now.");
+    let since = parameter(
+        "since",
+        "query",
+        "string",
+        "A date or a time. Earlier events are left out.",
+    );
+    let until = parameter(
+        "until",
+        "query",
+        "string",
+        "A date or a time. Only earlier events are returned.",
+    );
     let drill_limit = parameter("limit", "query", "integer", "The maximum number of reports.");
     let drill_id = parameter("id", "path", "integer", "The drill's ID.");
     let invalid = text(
@@ -249,6 +268,7 @@ fn openapi() -> Value {
     let page = HistoryPage {
         items: vec![recorded.clone()],
         last_id: 41,
+        ..HistoryPage::default()
     };
     let target = TargetGroup::new(
         "51de3e69-1198-4921-8b72-e703d7ba2fee",
@@ -260,7 +280,8 @@ fn openapi() -> Value {
             json!({"200": response(generator, "The status, also during an outage.", &status)})),
         "/v1/cluster/nodes": get("listNodes", "Get the health of every node", &[],
             json!({"200": response(generator, "The `nodes` field of the status.", &status.nodes)})),
-        "/v1/cluster/history": get("listHistory", "List the last 1,000 recorded events", &[&after],
+        "/v1/cluster/history": get(
+            "listHistory", "List the events of a period, or else the last 1,000", &[&since, &until, &after],
             json!({"200": response(generator, "The events.", &page), "400": invalid})),
         "/v1/cluster/history/stream": get(
             "streamHistory", "Follow the recorded events, resuming on any node", &[&after, &last_event],

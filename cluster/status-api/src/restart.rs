@@ -42,7 +42,8 @@ pub async fn start_restart(
     status: &ClusterStatus,
 ) -> Result<RollingRestart, ConsensusError> {
     let id = format!("{:016x}", rand::random::<u64>());
-    let planned = RollingRestart::plan(id, options, status, clock::now()).map_err(ConsensusError::Setup)?;
+    let mut planned = RollingRestart::plan(id, options, status, clock::now()).map_err(ConsensusError::Setup)?;
+    planned.requested_by = admin.origin().cloned();
     admin.propose(STATE.put(&planned)).await?;
     Ok(planned)
 }
@@ -186,7 +187,8 @@ impl RestartJob {
             return Ok(());
         };
         let is_cancelled = Some(state.setting_or_default(&ROLLING_RESTART_CANCELLED)) == restart.id;
-        if let Some(next) = self.timers.advance(&self.admin, &restart, status, is_cancelled).await?
+        let admin = self.admin.on_behalf_of(restart.step_origin());
+        if let Some(next) = self.timers.advance(&admin, &restart, status, is_cancelled).await?
             && next.message != restart.message
         {
             tracing::info!(step = next.message, "rolling restart");

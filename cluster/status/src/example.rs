@@ -118,6 +118,8 @@ pub fn assessed(size: u64, change: impl FnOnce(&mut ClusterStatus, &mut Assessme
         }),
         virtual_ip: None,
         drill: None,
+        last_drills: Vec::new(),
+        stopped_nodes: std::collections::BTreeMap::new(),
         files_version: 0,
         causes: Vec::new(),
         nodes: (1..=size).map(node).collect(),

@@ -17,6 +17,7 @@ pub mod example;
 mod links;
 mod member_changes;
 mod outages;
+mod planned_work;
 mod primary_changes;
 mod reachability;
 mod redaction;
@@ -33,11 +34,13 @@ pub use agents::{AgentList, MissingAgents};
 pub use assess::Assessment;
 pub use availability::{Availability, FailoverTimes, Period};
 pub use cause_code::{CauseCode, Severity};
+pub use conclave_cluster_state::{Origin, Trigger};
 pub use drills::{
-    DrillLock, DrillNode, DrillOutcome, DrillReport, FailedWrites, FaultWindow, LatencySample, Objective,
-    OperationCounts, Phase, RestoreReport, RunningDrill, SignedDrillReport, StepReport, UserWrites,
+    DrillLock, DrillNode, DrillOutcome, DrillReport, DrillResult, FailedWrites, FaultWindow, LatencySample, Objective,
+    OperationCounts, Phase, RestoreReport, RunningDrill, SignedDrillReport, StepReport, UserWrites, fault_kind,
 };
 pub use outages::{Outage, OutageCause};
+pub use planned_work::{PlannedWork, PrimaryMove};
 pub use primary_changes::{FailoverTrigger, PrimaryChangeRecord};
 pub use reachability::{AddressFailure, Reachability};
 pub use redaction::{Administrator, REDACTED};

@@ -11,6 +11,8 @@ use jiff::tz::TimeZone;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::DrillLock;
+
 const DAYS: SettingFamily<Vec<Outage>> = outage_day();
 /// Number of days with outages that are kept. That is at least 13 complete months, whatever the clock shows.
 const MAX_DAYS: usize = 430;
@@ -35,6 +37,8 @@ pub enum OutageCause {
     DatabaseUnavailable,
     /// The database worked, but the virtual IP did not respond.
     VirtualIp,
+    /// A manager or its PostgreSQL was stopped or restarted cleanly, and could not hand over first.
+    PlannedStop,
     /// Several causes, or one that a later release recorded.
     #[serde(other)]
     Other,
@@ -50,7 +54,7 @@ pub struct Outage {
     /// The number of outages in this entry. It is above 1 only on a day with more than 50 outages.
     pub count: u32,
     pub cause: OutageCause,
-    /// Whether the outage was a switchover, was caused by a drill, or happened in maintenance mode.
+    /// Whether the outage was a switchover, was caused by a drill or a clean stop, or happened in maintenance mode.
     pub planned: bool,
     /// Whether a drill's fault caused the outage.
     pub drill: bool,
@@ -83,7 +87,11 @@ impl Outage {
     /// Fails if the outage history cannot be decoded.
     pub fn record_commands(&self, state: &ClusterState) -> Result<Vec<Command>, SettingError> {
         let mut changed: BTreeMap<Date, Vec<Self>> = BTreeMap::new();
-        for part in self.unrecorded_parts(&Self::ended_since(state, self.start)?) {
+        for part in self
+            .clone()
+            .labelled(state)
+            .unrecorded_parts(&Self::ended_since(state, self.start)?)
+        {
             let date = utc_date(part.end);
             let stored = state.setting(&DAYS.of(date))?.unwrap_or_default();
             let entries = changed.entry(date).or_insert(stored);
@@ -104,6 +112,36 @@ impl Outage {
             commands.push(DAYS.of(days[0]).clear());
         }
         Ok(commands)
+    }
+
+    /// Corrects the labels of a measured outage with the announcements of planned work.
+    fn labelled(mut self, state: &ClusterState) -> Self {
+        // A drill that only moves the primary does not explain a failover.
+        let fault = DrillLock::read(state).and_then(|lock| lock.fault);
+        if self.drill && self.cause == OutageCause::Failover && fault.is_some_and(|fault| fault.is_switchover()) {
+            self.drill = false;
+            self.planned = false;
+        }
+        if !self.drill && self.cause != OutageCause::Switchover && self.planned_stop(state).is_some() {
+            self.planned = true;
+            self.cause = OutageCause::PlannedStop;
+        }
+        self
+    }
+
+    /// Describes the cause in a few words.
+    pub fn describe(&self) -> String {
+        let change = format!("{} → {}", self.primary_before, self.primary_after);
+        match self.cause {
+            OutageCause::Switchover => format!("switchover, {change}"),
+            OutageCause::Failover => format!("failover, {change}"),
+            OutageCause::NoQuorum => "no quorum".into(),
+            OutageCause::NodesDown => "the managers were not running".into(),
+            OutageCause::DatabaseUnavailable => "the database did not commit".into(),
+            OutageCause::VirtualIp => "the virtual IP did not respond".into(),
+            OutageCause::PlannedStop => "planned stop or restart".into(),
+            OutageCause::Other => "other causes".into(),
+        }
     }
 
     fn unrecorded_parts(&self, recorded: &[Self]) -> Vec<Self> {

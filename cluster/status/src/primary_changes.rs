@@ -2,7 +2,7 @@
 //! database.
 
 use conclave_cluster_state::settings::{Setting, SettingError, failover_trigger, primary_change};
-use conclave_cluster_state::{ClusterState, Command};
+use conclave_cluster_state::{ClusterState, Command, Origin};
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -42,6 +42,15 @@ impl FailoverTrigger {
         }
     }
 
+    /// Returns why the primary of `timeline` was replaced, if a failover replaced it.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be decoded.
+    pub fn of_timeline(state: &ClusterState, timeline: u32) -> Result<Option<Self>, SettingError> {
+        let stored = state.setting(&trigger_slot(timeline))?;
+        Ok(stored.and_then(|(replaced, trigger)| (replaced == timeline).then_some(trigger)))
+    }
+
     /// Returns the command that records why the primary of `timeline` was replaced.
     pub fn store_command(self, timeline: u32) -> Command {
         trigger_slot(timeline).put(&(timeline, self))
@@ -64,12 +73,15 @@ pub struct PrimaryChangeRecord {
     pub former_timeline: u32,
     /// The node that became the primary.
     pub node: String,
-    /// Whether the change began as a switchover.
+    /// Whether the change was a switchover or followed a clean stop. A switchover that a failure interrupts is not.
     pub is_planned: bool,
-    /// It is absent for a switchover, and if the leader failed before it could record the trigger.
+    /// It is absent for a planned change, and if the leader failed before it could record the trigger.
     pub trigger: Option<FailoverTrigger>,
     /// The ID of the drill that caused the change.
     pub drill: Option<u64>,
+    /// The request, the drill or the failure behind the change.
+    #[serde(default)]
+    pub origin: Option<Origin>,
 }
 
 impl PrimaryChangeRecord {
@@ -87,12 +99,8 @@ impl PrimaryChangeRecord {
         for slot in 0..CAPACITY {
             changes.extend(state.setting(&primary_change::<Self>().of(slot))?);
         }
-        for change in &mut changes {
-            if let Some((timeline, trigger)) = state.setting(&trigger_slot(change.former_timeline))?
-                && timeline == change.former_timeline
-            {
-                change.trigger = Some(trigger);
-            }
+        for change in changes.iter_mut().filter(|change| !change.is_planned) {
+            change.trigger = FailoverTrigger::of_timeline(state, change.former_timeline)?;
         }
         changes.sort_by_key(|change| std::cmp::Reverse(change.epoch));
         Ok(changes)

@@ -1,5 +1,7 @@
 //! The cluster status that the API returns.
 
+use std::collections::BTreeMap;
+
 use conclave_cluster_state::database::ReplicationConfig;
 use conclave_cluster_state::{NodeId, NodePorts};
 use jiff::SignedDuration;
@@ -94,7 +96,7 @@ pub struct NodeStatus {
     pub id: NodeId,
     pub name: String,
     pub address: String,
-    #[schemars(with = "std::collections::BTreeMap<String, u16>")]
+    #[schemars(with = "BTreeMap<String, u16>")]
     pub ports: NodePorts,
     pub status: Health,
     /// Whether the leader considers the node alive.
@@ -143,6 +145,12 @@ pub struct ClusterStatus {
     /// The drill that is running. The field is omitted if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill: Option<crate::RunningDrill>,
+    /// The last result of each kind of drill that has a report.
+    #[serde(default)]
+    pub last_drills: Vec<crate::DrillResult>,
+    /// The nodes that were stopped cleanly and have not returned, by name. The field is omitted if there are none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stopped_nodes: BTreeMap<String, crate::Origin>,
     /// The Raft term.
     pub term: u64,
     /// The current PostgreSQL replication configuration.

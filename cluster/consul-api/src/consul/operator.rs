@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use conclave_cluster_state::NodeRecord;
 use conclave_cluster_state::consul::member_uuid;
+use conclave_cluster_state::{NodeRecord, Origin, PlannedTransfer, Trigger};
 use conclave_consensus::ConsensusError;
 use conclave_runtime::FailureTimeout;
 use http::StatusCode;
@@ -132,7 +132,11 @@ pub(super) async fn remove_peer(api: &Api, request: &ApiRequest) -> Result<ApiRe
         verdict.map_err(ApiError::Failed)?;
     }
     let requester = "a client of the Consul API";
-    let removed = api.consensus.remove_node_for(requester, &node, REMOVAL_TIMEOUT).await;
+    let origin = Origin::new(Trigger::ConsulApi);
+    let removed = api
+        .consensus
+        .remove_node_on_request(requester, Some(&origin), &node, REMOVAL_TIMEOUT)
+        .await;
     removed.map_err(|error| match error {
         ConsensusError::Unavailable(_) if api.leader().is_none() => ApiError::NoLeader,
         other => ApiError::Failed(other.to_string()),
@@ -158,6 +162,14 @@ pub(super) async fn transfer_leader(api: &Api, request: &ApiRequest) -> Result<A
         let best = candidates.max_by_key(|(_, member)| member.matched).map(|(id, _)| *id);
         best.ok_or_else(|| ApiError::Failed("there is no other voter".into()))?
     };
+    let transfer = PlannedTransfer {
+        term: leadership.term,
+        to: target,
+        at: conclave_runtime::clock::now(),
+        origin: Origin::new(Trigger::ConsulApi),
+    };
+    let announced = api.consensus.propose(transfer.command()).await;
+    announced.map_err(|error| ApiError::Failed(error.to_string()))?;
     let result = api.consensus.transfer_leader(target).await;
     result.map_err(|error| ApiError::Failed(error.to_string()))?;
     request.json(&json!({"Success": true}))

@@ -1,14 +1,19 @@
-//! Derives events by comparing the cluster with its last recorded summary. This module does no I/O.
+//! Derives events by comparing the cluster with its last recorded summary. This module and those that extend
+//! [`Changes`] do no I/O.
 //!
 //! Because the summary is replicated, a new leader also records the changes that its predecessor did not live to see.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_consensus::{IrreversibleStep, StepKind};
-use conclave_status::{Cause, CauseCode, Severity};
+use conclave_cluster_state::settings::SettingError;
+use conclave_cluster_state::{ClusterState, Origin, RequestTopic, Trigger};
+use conclave_consensus::IrreversibleStep;
+use conclave_status::{Cause, FailoverTrigger, Outage, OutageCause, PlannedWork, PrimaryMove};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::causes::ActiveCause;
+use super::liveness::RecordedStop;
 use super::settings::RecordedSettings;
 use super::{EventKind, HistoryEvent};
 
@@ -20,229 +25,191 @@ pub(crate) struct Summary {
     pub(super) leader: String,
     pub(super) primary: Option<String>,
     pub(super) timeline: u32,
-    /// Whether each member is alive, by name.
+    /// Whether each member is alive or has stopped cleanly, by name.
     pub(super) nodes: BTreeMap<String, bool>,
+    /// The latest planned stop of each member.
+    pub(super) stops: BTreeMap<String, RecordedStop>,
     /// The names of the voters. Release 0.4 does not record them.
     pub(super) voters: Option<Vec<String>>,
+    /// The origin of the latest join or removal, from which a change of the voters follows.
+    pub(super) membership_origin: Option<Origin>,
     pub(super) causes: Vec<ActiveCause>,
     /// Release 0.4 does not record the settings.
     pub(super) settings: Option<RecordedSettings>,
+    pub(super) drained: BTreeSet<String>,
+    pub(super) is_failover_paused: bool,
+    /// The ID of the latest rolling restart, and whether it is running.
+    pub(super) restart: Option<(String, bool)>,
+    /// The number of the latest drill that has started.
+    pub(super) started_drill: u64,
+    /// The start of the latest fault of a drill.
+    pub(super) drill_fault: Option<Timestamp>,
     /// The number and the result of the latest drill.
     pub(super) drill: Option<(u64, bool)>,
+    /// The end of the latest write outage.
+    pub(super) outages_until: Option<Timestamp>,
 }
 
-/// A cause whose start was recorded.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct ActiveCause {
-    code: CauseCode,
-    what: String,
-    why: String,
-    since: Timestamp,
+/// What only the leader's process knows.
+pub(super) struct LeaderView<'a> {
+    pub(super) name: String,
+    pub(super) term: u64,
+    /// The names of the voters, unless they are changing.
+    pub(super) voters: Option<Vec<String>>,
+    /// The start of a loss of the quorum that has ended.
+    pub(super) quorum_lost_at: Option<Timestamp>,
+    /// The causes of the previous and the current status, if this pass has taken a sample.
+    pub(super) samples: Option<(&'a [Cause], &'a [Cause])>,
+    /// The irreversible steps that the history lacks, oldest first.
+    pub(super) steps: Vec<IrreversibleStep>,
 }
 
-impl ActiveCause {
-    fn is(&self, code: CauseCode, what: &str) -> bool {
-        self.code == code && self.what == what
-    }
+/// One pass of the recorder, which brings the summary up to date.
+pub(super) struct Changes<'a> {
+    pub(super) state: &'a ClusterState,
+    pub(super) now: Timestamp,
+    pub(super) work: PlannedWork<'a>,
+    pub(super) summary: Summary,
+    /// The new events. They have no IDs yet.
+    pub(super) events: Vec<HistoryEvent>,
+    /// The command that has created, restored or recovered the cluster since the previous pass. It explains the new
+    /// members, the new leader and the new primary.
+    pub(super) creation: Option<Origin>,
 }
 
-impl Summary {
-    /// Returns the recorded start time of a cause.
-    pub(crate) fn start_of(&self, cause: &Cause) -> Option<Timestamp> {
-        let recorded = self.causes.iter().find(|active| active.is(cause.code, &cause.what));
-        recorded.map(|active| active.since)
-    }
-
-    /// Updates the causes from two consecutive samples of the status. A cause starts or ends only if both samples
-    /// agree, which debounces the brief causes of a normal switchover.
-    pub(super) fn update_causes(&mut self, previous: &[Cause], current: &[Cause], now: Timestamp) {
-        let contains =
-            |sample: &[Cause], code, what: &str| sample.iter().any(|cause| cause.code == code && cause.what == what);
-        self.causes.retain(|active| {
-            [previous, current]
-                .iter()
-                .any(|sample| contains(sample, active.code, &active.what))
-        });
-        for cause in previous {
-            if contains(current, cause.code, &cause.what) && self.start_of(cause).is_none() {
-                self.causes.push(ActiveCause {
-                    code: cause.code,
-                    what: cause.what.clone(),
-                    why: cause.why.clone(),
-                    since: cause.since.unwrap_or(now),
-                });
-            }
-        }
-    }
-
-    /// Returns the admissions and the changes of the voters. Neither can be committed without its evidence.
-    fn membership_steps(&self, new: &Self, now: Timestamp) -> Vec<HistoryEvent> {
-        let step = |kind: StepKind, subject: &str, action: String, evidence: &str| {
-            HistoryEvent::for_step(kind.name(), now, subject, IrreversibleStep::describe(&action, evidence))
+impl<'a> Changes<'a> {
+    /// Returns the events since `recorded`. A request precedes the events that follow from it.
+    pub(super) fn since(
+        recorded: &Summary,
+        state: &'a ClusterState,
+        leader: LeaderView<'_>,
+        now: Timestamp,
+    ) -> Result<Self, SettingError> {
+        let mut changes = Self {
+            state,
+            now,
+            work: PlannedWork::new(state, now),
+            summary: recorded.clone(),
+            events: Vec::new(),
+            creation: None,
         };
-        let mut events = Vec::new();
-        // The only node of a new or restored cluster was not admitted with a token.
-        let is_founder = |name: &String| *name == new.leader && (self.nodes.is_empty() || new.nodes.len() == 1);
-        for name in new.nodes.keys() {
-            if !self.nodes.contains_key(name) && !is_founder(name) {
-                let evidence = "the node had a valid join token, and no member had its name or address";
-                events.push(step(
-                    StepKind::NodeAdmitted,
-                    name,
-                    format!("{name} was admitted"),
-                    evidence,
-                ));
-            }
+        if recorded.nodes.is_empty() {
+            changes.creation = Some(changes.request_origin(RequestTopic::ClusterCreation));
         }
-        if let Some(before) = &self.voters
-            && let Some(after) = &new.voters
-            && before != after
-        {
-            let action = format!("the voters changed from {} to {}", before.join(", "), after.join(", "));
-            let evidence = "an operator changed the members, and every new voter had caught up with the Raft log";
-            events.push(step(StepKind::VotersChanged, "cluster", action, evidence));
+        changes.record_drill_start();
+        changes.record_restart_start();
+        changes.record_drains();
+        changes.record_quorum(&leader);
+        changes.record_steps(&leader.steps);
+        changes.record_leader(&leader);
+        changes.record_members(&leader);
+        changes.record_liveness();
+        changes.record_primary();
+        if let Some((previous, current)) = leader.samples {
+            changes.record_causes(previous, current);
+            changes.record_outages()?;
         }
-        events
+        changes.record_restart_end();
+        changes.record_drill_end();
+        changes.record_settings();
+        Ok(changes)
     }
 
-    /// Returns the events that lead from this summary to `new`. They have no IDs yet.
-    pub(super) fn events_until(&self, new: &Self, now: Timestamp) -> Vec<HistoryEvent> {
-        let event = |kind, subject: &str, text| HistoryEvent::new(kind, now, subject, text);
-        let mut events = Vec::new();
-        if self.term != new.term {
-            let text = format!("{} was elected leader in term {}", new.leader, new.term);
-            events.push(event(EventKind::LeaderElected, &new.leader, text));
-        }
-        for (name, is_alive) in &new.nodes {
-            let (kind, text) = match (self.nodes.get(name), is_alive) {
-                (None, _) => (EventKind::NodeJoined, "joined the cluster"),
-                (Some(true), false) => (EventKind::NodeDown, "is down"),
-                (Some(false), true) => (EventKind::NodeUp, "is up again"),
-                _ => continue,
-            };
-            events.push(event(kind, name, format!("{name} {text}")));
-        }
-        for name in self.nodes.keys().filter(|name| !new.nodes.contains_key(*name)) {
-            events.push(event(
-                EventKind::NodeRemoved,
-                name,
-                format!("{name} was removed from the cluster"),
-            ));
-        }
-        events.extend(self.membership_steps(new, now));
-        if let Some(primary) = new.primary.as_ref().filter(|_| self.timeline != new.timeline) {
-            let former = self
-                .primary
-                .as_ref()
-                .map(|former| format!(", after {former}"))
-                .unwrap_or_default();
-            let text = format!(
-                "{primary} is the PostgreSQL primary on timeline {}{former}",
-                new.timeline
-            );
-            events.push(event(EventKind::PrimaryChanged, primary, text));
-        }
-        let cause_event = |kind, at, cause: &ActiveCause, text| HistoryEvent {
-            code: Some(cause.code),
-            severity: Some(cause.code.severity()),
-            ..HistoryEvent::new(kind, at, &cause.what, text)
-        };
-        for ended in self.causes.iter().filter(|cause| !new.causes.contains(cause)) {
-            events.push(cause_event(
-                EventKind::CauseEnded,
-                now,
-                ended,
-                format!("resolved: {}", ended.why),
-            ));
-        }
-        for started in new.causes.iter().filter(|cause| !self.causes.contains(cause)) {
-            events.push(cause_event(
-                EventKind::CauseStarted,
-                started.since,
-                started,
-                started.why.clone(),
-            ));
-        }
-        if let Some((id, has_passed)) = new.drill.filter(|_| self.drill != new.drill) {
-            let text = format!("drill {id} {}", if has_passed { "passed" } else { "failed" });
-            events.push(HistoryEvent {
-                severity: (!has_passed).then_some(Severity::Warning),
-                ..event(EventKind::DrillFinished, "cluster", text)
-            });
-        }
-        events
-    }
-}
-
-impl HistoryEvent {
-    pub(crate) fn new(kind: EventKind, at: Timestamp, subject: &str, text: String) -> Self {
-        Self {
-            id: 0,
-            at,
-            kind,
-            subject: subject.to_owned(),
-            text,
-            code: None,
-            severity: None,
-            step: None,
-        }
+    /// Adds an event that has happened now, and returns it for further details.
+    pub(super) fn add(&mut self, kind: EventKind, subject: &str, text: String, origin: Origin) -> &mut HistoryEvent {
+        let index = self.events.len();
+        self.events
+            .push(HistoryEvent::new(kind, self.now, subject, text, origin));
+        &mut self.events[index]
     }
 
-    pub(super) fn for_step(kind: &str, at: Timestamp, subject: &str, text: String) -> Self {
-        Self {
-            step: Some(kind.to_owned()),
-            ..Self::new(EventKind::IrreversibleStep, at, subject, text)
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NOW: Timestamp = Timestamp::UNIX_EPOCH;
-
-    fn texts(old: &Summary, new: &Summary) -> Vec<String> {
-        old.events_until(new, NOW).into_iter().map(|event| event.text).collect()
+    pub(super) fn request_origin(&self, topic: RequestTopic<'_>) -> Origin {
+        let request = self.state.latest_request(topic);
+        request.map(|request| request.origin).unwrap_or_default()
     }
 
-    #[test]
-    fn new_leader_records_the_whole_failover() {
-        let summary = |term: u32, active: &str, is_node1_alive| Summary {
-            term: term.into(),
-            leader: active.into(),
-            primary: Some(active.into()),
-            timeline: term,
-            nodes: [("node1".into(), is_node1_alive), ("node2".into(), true)].into(),
-            ..Summary::default()
-        };
-        let before = summary(1, "node1", true);
-        let after = summary(2, "node2", false);
-        let expected = [
-            "node2 was elected leader in term 2",
-            "node1 is down",
-            "node2 is the PostgreSQL primary on timeline 2, after node1",
-        ];
-        assert_eq!(texts(&before, &after), expected);
-        assert!(texts(&after, &after).is_empty());
-    }
-
-    #[test]
-    fn cause_starts_and_ends_only_when_two_samples_agree() {
-        let sample = |why: &str| [Cause::new(CauseCode::DiskLow, "node1/disk", why, None)];
-        let mut recorded = Summary::default();
-        let mut step = |previous: &[Cause], current: &[Cause]| {
-            let before = recorded.clone();
-            recorded.update_causes(previous, current, NOW);
-            texts(&before, &recorded)
-        };
-        assert!(step(&[], &sample("90 MB")).is_empty());
-        assert_eq!(step(&sample("90 MB"), &sample("80 MB")), ["90 MB"]);
-        assert!(
-            step(&sample("80 MB"), &sample("70 MB")).is_empty(),
-            "new wording is not a new cause"
+    fn record_quorum(&mut self, leader: &LeaderView<'_>) {
+        let Some(since) = leader.quorum_lost_at else { return };
+        let text = format!(
+            "the cluster has a quorum again; {} had none since {since:.0}",
+            leader.name
         );
-        assert!(step(&sample("70 MB"), &[]).is_empty());
-        assert_eq!(step(&[], &[]), ["resolved: 90 MB"]);
+        let origin = self.work.quorum_origin(&leader.name, since);
+        self.add(EventKind::QuorumRestored, "cluster", text, origin);
+    }
+
+    fn record_leader(&mut self, leader: &LeaderView<'_>) {
+        if self.summary.term == leader.term {
+            return;
+        }
+        let former = std::mem::replace(&mut self.summary.leader, leader.name.clone());
+        let former_term = std::mem::replace(&mut self.summary.term, leader.term);
+        let mut origin = self.work.leader_origin(&former, former_term, &leader.name);
+        if origin.trigger == Trigger::Failure {
+            origin = self.handover_for_removal(&former).unwrap_or(origin);
+        }
+        let origin = self.creation.clone().unwrap_or(origin);
+        let text = format!("{} was elected leader in term {}", leader.name, leader.term);
+        self.add(EventKind::LeaderElected, &leader.name, text, origin);
+    }
+
+    fn record_primary(&mut self) {
+        let state = self.state;
+        let config = state.database().replication_config.as_ref();
+        let primary = config.and_then(|config| state.nodes().get(&config.primary));
+        let timeline = config.map_or(0, |config| config.timeline);
+        let former = std::mem::replace(&mut self.summary.primary, primary.map(|node| node.name.clone()));
+        let former_timeline = std::mem::replace(&mut self.summary.timeline, timeline);
+        let Some(primary) = primary.filter(|_| timeline != former_timeline) else {
+            return;
+        };
+        let mut text = format!("{} is the PostgreSQL primary on timeline {timeline}", primary.name);
+        let trigger = FailoverTrigger::of_timeline(state, former_timeline).ok().flatten();
+        let origin = match &former {
+            Some(former) => {
+                text = format!("{text}, after {former}");
+                self.work.primary_origin(PrimaryMove {
+                    former,
+                    former_timeline,
+                    trigger,
+                })
+            }
+            None => self.request_origin(RequestTopic::ClusterCreation),
+        };
+        let origin = self.creation.clone().unwrap_or(origin);
+        let is_failover = matches!(origin.trigger, Trigger::Failure | Trigger::Drill);
+        let event = self.add(EventKind::PrimaryChanged, &primary.name, text, origin);
+        event.failover_trigger = trigger.filter(|_| is_failover);
+    }
+
+    fn record_outages(&mut self) -> Result<(), SettingError> {
+        let recorded_until = *self.summary.outages_until.get_or_insert(self.now);
+        for outage in Outage::ended_since(self.state, recorded_until)? {
+            if outage.end == recorded_until {
+                continue;
+            }
+            let text = format!("writes paused for {:.1} s: {}", outage.seconds, outage.describe());
+            let origin = self.outage_origin(&outage);
+            self.add(EventKind::WritesPaused, "cluster", text, origin).at = outage.start;
+            self.summary.outages_until = Some(outage.end);
+        }
+        Ok(())
+    }
+
+    fn outage_origin(&self, outage: &Outage) -> Origin {
+        if outage.drill {
+            return self.latest_drill_origin();
+        }
+        if !outage.planned {
+            return Origin::new(Trigger::Failure);
+        }
+        if outage.cause == OutageCause::Switchover {
+            let requested = self.state.switchover_during(outage.start, outage.end);
+            return requested.map_or(Origin::new(Trigger::Automatic), |switchover| switchover.origin);
+        }
+        match outage.planned_stop(self.state) {
+            Some(stop) => stop.origin,
+            None => self.request_origin(RequestTopic::MaintenanceMode),
+        }
     }
 }

@@ -1,17 +1,25 @@
 //! The durable history of cluster events.
 //!
 //! The leader records the events as cluster settings, so every node serves the same history, also while the database
-//! is down. The events are kept in a ring. An event becomes visible when the [`Head`] includes it.
+//! is down. The events are kept in a ring. An event becomes visible when the [`Head`] includes it. Older
+//! events move to the [`archive`].
 
+pub(crate) mod archive;
+mod causes;
+#[cfg(test)]
+mod change_tests;
 mod changes;
+mod liveness;
+mod maintenance;
+mod members;
 mod recorder;
 mod settings;
 mod webhooks;
 
-use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::settings::{Setting, SettingError, history_event, history_head};
+use conclave_cluster_state::{ClusterState, Origin};
 use conclave_runtime::FailureTimeout;
-use conclave_status::{CauseCode, Severity};
+use conclave_status::{CauseCode, FailoverTrigger, Severity};
 use serde::{Deserialize, Serialize};
 
 use changes::Summary;
@@ -21,11 +29,11 @@ pub use webhooks::{Webhook, WebhookError, WebhookStatus};
 const HEAD: Setting<Head> = history_head();
 /// A longer time without a quorum is an outage, not an election.
 pub(crate) const MIN_OUTAGE: FailureTimeout = FailureTimeout::from_secs(3);
-/// Number of events that are kept.
+/// Number of events in the ring.
 const CAPACITY: u64 = 1000;
 
 /// The kind of a recorded event. Later releases may add kinds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum EventKind {
@@ -35,9 +43,17 @@ pub enum EventKind {
     NodeJoined,
     NodeRemoved,
     NodeDown,
+    NodeStopped,
     NodeUp,
+    NodeDrained,
+    NodeUndrained,
+    WritesPaused,
+    RestartStarted,
+    RestartFinished,
     CauseStarted,
     CauseEnded,
+    DrillStarted,
+    DrillFault,
     DrillFinished,
     IrreversibleStep,
     SettingsChanged,
@@ -61,34 +77,68 @@ pub struct HistoryEvent {
     pub text: String,
     /// The code of a cause that started or ended.
     pub code: Option<CauseCode>,
-    /// The severity of that code, or `warning` for a failed drill.
+    /// The severity of an unplanned cause, or `warning` for a failed drill or rolling restart.
     pub severity: Option<Severity>,
     /// The kind of an irreversible step, such as `node_removed`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<String>,
+    /// Whether an operator or a drill caused the event.
+    #[serde(default)]
+    pub planned: bool,
+    #[serde(default, flatten)]
+    pub origin: Origin,
+    /// The observation that began a failover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover_trigger: Option<FailoverTrigger>,
 }
 
 impl HistoryEvent {
-    /// Removes other systems' error texts, which releases up to 0.5 have recorded.
-    fn redacted(mut self) -> Self {
+    pub(crate) fn new(kind: EventKind, at: jiff::Timestamp, subject: &str, text: String, origin: Origin) -> Self {
+        Self {
+            id: 0,
+            at,
+            kind,
+            subject: subject.to_owned(),
+            text,
+            code: None,
+            severity: None,
+            step: None,
+            planned: origin.is_planned(),
+            origin,
+            failover_trigger: None,
+        }
+    }
+
+    /// Returns the event as clients see it. Its text names the origin, because a chat message shows only the text.
+    pub(crate) fn published(mut self) -> Self {
+        // Releases up to 0.5 have recorded other systems' error texts.
         if let Some(text) = self.code.and_then(CauseCode::public_description) {
             self.text = match self.kind {
                 EventKind::CauseEnded => format!("resolved: {text}"),
                 _ => text,
             };
         }
+        if let Some(origin) = self.origin.describe() {
+            self.text = format!("{} ({origin})", self.text);
+        }
         self
     }
 }
 
 /// A page of the history.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct HistoryPage {
-    /// The events, oldest first.
-    pub(crate) items: Vec<HistoryEvent>,
+pub struct HistoryPage {
+    /// The events, in the order of their IDs.
+    pub items: Vec<HistoryEvent>,
     /// The ID of the newest event in the history, or 0 if it is empty.
-    pub(crate) last_id: u64,
+    pub last_id: u64,
+    /// Whether the period has more events. Repeat the request with the last ID of this page as `after`.
+    #[serde(default)]
+    pub has_more: bool,
+    /// The number of repeated events on the days of the period that were discarded to limit the history's size.
+    #[serde(default)]
+    pub omitted: usize,
 }
 
 /// The end of the history, and the state of the cluster that its events lead to. A new leader continues from here.
@@ -105,8 +155,15 @@ impl Head {
     }
 }
 
-/// Returns the retained events whose ID is greater than `after`, oldest first.
+/// Returns the ring's events whose ID is greater than `after`, oldest first, as clients see them.
 pub(crate) fn events_after(
+    state: &ClusterState,
+    after: u64,
+) -> impl Iterator<Item = Result<HistoryEvent, SettingError>> + '_ {
+    stored_events_after(state, after).map(|event| event.map(HistoryEvent::published))
+}
+
+fn stored_events_after(
     state: &ClusterState,
     after: u64,
 ) -> impl Iterator<Item = Result<HistoryEvent, SettingError>> + '_ {
@@ -117,7 +174,7 @@ pub(crate) fn events_after(
     let read = |id| {
         state
             .setting(&slot(id))
-            .map(|event| event.filter(|event| event.id == id).map(HistoryEvent::redacted))
+            .map(|event| event.filter(|event| event.id == id))
     };
     let events = (first_id..=last_id).map(read).filter_map(Result::transpose);
     head.err().map(Err).into_iter().chain(events)
@@ -136,21 +193,28 @@ mod tests {
 
     /// Applies the commands of a leader that records events.
     #[derive(Default)]
-    struct Log {
-        state: ClusterState,
+    pub(super) struct Log {
+        pub(super) state: ClusterState,
         index: u64,
     }
 
     impl Log {
-        fn apply(&mut self, command: Command) {
+        pub(super) fn apply(&mut self, command: Command) {
             self.index += 1;
             let request = RequestId(uuid::Uuid::from_u128(self.index.into()));
             let proposal = Proposal::new(request, Timestamp::UNIX_EPOCH, command);
             self.state.apply(self.index, proposal);
         }
 
+        pub(super) fn append(&mut self, event: HistoryEvent) {
+            let id = Head::read(&self.state).unwrap().last_id + 1;
+            self.apply(slot(id).put(&HistoryEvent { id, ..event }));
+            self.write_head(id);
+        }
+
         fn write_event(&mut self, id: u64, text: &str) {
-            let event = HistoryEvent::new(EventKind::NodeUp, Timestamp::UNIX_EPOCH, "node1", text.into());
+            let origin = Origin::default();
+            let event = HistoryEvent::new(EventKind::NodeUp, Timestamp::UNIX_EPOCH, "node1", text.into(), origin);
             self.apply(slot(id).put(&HistoryEvent { id, ..event }));
         }
 

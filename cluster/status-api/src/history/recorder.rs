@@ -7,15 +7,14 @@ use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::{Consensus, ConsensusError, IrreversibleStep};
 use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock};
-use conclave_status::{Cause, DrillReport};
+use conclave_status::Cause;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::changes::Summary;
-use super::settings::RecordedSettings;
-use super::{EventKind, HEAD, Head, HistoryEvent, MIN_OUTAGE, events_after, slot};
+use super::changes::{Changes, LeaderView, Summary};
+use super::{HEAD, Head, HistoryEvent, MIN_OUTAGE, archive, slot, stored_events_after};
 use crate::StatusCollector;
 
 /// Interval between the samples of the status from which causes are recorded.
@@ -107,9 +106,12 @@ impl Work for Recorder {
             self.next_sample = Instant::now() + SAMPLE_INTERVAL;
         }
         // Only a round with a sample repeats the events of causes that a failed round has not recorded.
-        let outcome = if sample.is_some() { Round::Done } else { Round::NotDue };
+        let has_sample = sample.is_some();
         self.record_events(sample).await?;
-        Ok(outcome)
+        if !has_sample {
+            return Ok(Round::NotDue);
+        }
+        self.archive_events().await
     }
 
     async fn wake(&mut self) {
@@ -138,29 +140,25 @@ impl Recorder {
         let state = self.state.borrow_and_update().clone();
         // Starting again from an empty head would overwrite the history.
         let head = Head::read(&state)?;
-        let now = clock::now();
-        let mut summary = self.summarize(&state, &head);
-        if let Some(current) = sample {
-            if let Some(previous) = &self.previous_causes {
-                summary.update_causes(previous, &current, now);
-            }
-            self.previous_causes = Some(current);
-        }
-        let mut events = Vec::new();
-        if let Some(since) = self.outage {
-            let leader = &summary.leader;
-            let text = format!("the cluster has a quorum again; {leader} had none since {since:.0}");
-            events.push(HistoryEvent::new(EventKind::QuorumRestored, now, "cluster", text));
-        }
         let pending: Vec<_> = IrreversibleStep::pending(&state).collect();
-        events.extend(step_events(&state, pending.iter().flatten()));
-        events.extend(head.recorded.events_until(&summary, now));
-        events.extend(RecordedSettings::events_since(
-            head.recorded.settings.as_ref(),
-            &state,
-            now,
-        ));
-        if !events.is_empty() {
+        let name = |id: NodeId| state.nodes().get(&id).map(|node| node.name.clone());
+        let leader = LeaderView {
+            name: name(self.consensus.me()).unwrap_or_default(),
+            term: self.term,
+            // The recorded voters stay until a change is complete, and no removed node votes any more.
+            voters: self
+                .consensus
+                .voters()
+                .and_then(|ids| ids.into_iter().map(name).collect()),
+            quorum_lost_at: self.outage,
+            samples: self.previous_causes.as_deref().zip(sample.as_deref()),
+            steps: unrecorded_steps(&state, pending.iter().flatten()),
+        };
+        let Changes { summary, events, .. } = Changes::since(&head.recorded, &state, leader, clock::now())?;
+        if sample.is_some() {
+            self.previous_causes = sample;
+        }
+        if !events.is_empty() || summary != head.recorded {
             self.append(head.last_id, events, summary).await?;
             self.outage = None;
         }
@@ -176,29 +174,19 @@ impl Recorder {
         }
     }
 
-    fn summarize(&self, state: &ClusterState, head: &Head) -> Summary {
-        let name = |id: NodeId| state.nodes().get(&id).map(|node| node.name.clone());
-        let config = state.database().replication_config.as_ref();
-        // The recorded voters stay until a change is complete, and no removed node votes any more.
-        let voters: Option<Vec<String>> = self
-            .consensus
-            .voters()
-            .and_then(|ids| ids.into_iter().map(name).collect());
-        Summary {
-            voters: voters.or_else(|| head.recorded.voters.clone()),
-            term: self.term,
-            leader: name(self.consensus.me()).unwrap_or_default(),
-            primary: config.and_then(|config| name(config.primary)),
-            timeline: config.map_or(0, |config| config.timeline),
-            nodes: state
-                .nodes()
-                .values()
-                .map(|node| (node.name.clone(), node.alive))
-                .collect(),
-            causes: head.recorded.causes.clone(),
-            drill: DrillReport::latest_result(state, clock::now()),
-            settings: Some(RecordedSettings::read(state)),
+    async fn archive_events(&self) -> RoundResult {
+        let state = self.state.borrow().clone();
+        if archive::is_batch_due(&state)? {
+            let commands = tokio::task::spawn_blocking(move || archive::batch_commands(&state)).await??;
+            for command in commands {
+                self.consensus
+                    .propose_in_term(self.term, command, PROPOSE_TIMEOUT)
+                    .await?;
+            }
+            // The next batch must see the new days.
+            self.consensus.linearizable().await?;
         }
+        Ok(Round::Done)
     }
 
     /// Writes the events and then the head. The writes are fenced by the term, so a deposed leader cannot overwrite
@@ -220,21 +208,17 @@ impl Recorder {
     }
 }
 
-/// Returns the events of the steps that the history lacks, oldest first. An earlier leader may have recorded a step
-/// without confirming it.
-fn step_events<'a>(state: &ClusterState, steps: impl Iterator<Item = &'a IrreversibleStep>) -> Vec<HistoryEvent> {
-    let mut events = Vec::new();
-    for step in steps {
-        let mut recorded = events_after(state, 0).flatten();
-        if !recorded.any(|event| event.at == step.at && event.text == step.text) {
-            events.push(HistoryEvent::for_step(
-                &step.kind,
-                step.at,
-                &step.subject,
-                step.text.clone(),
-            ));
-        }
-    }
-    events.sort_by_key(|event| event.at);
-    events
+/// Returns the steps that the history lacks, oldest first. An earlier leader may have recorded a step without
+/// confirming it.
+fn unrecorded_steps<'a>(
+    state: &ClusterState,
+    pending: impl Iterator<Item = &'a IrreversibleStep>,
+) -> Vec<IrreversibleStep> {
+    let is_recorded = |step: &IrreversibleStep| {
+        let mut recorded = stored_events_after(state, 0).flatten();
+        recorded.any(|event| event.at == step.at && event.text == step.text)
+    };
+    let mut steps: Vec<IrreversibleStep> = pending.filter(|step| !is_recorded(step)).cloned().collect();
+    steps.sort_by_key(|step| step.at);
+    steps
 }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use conclave_cluster_state::ClusterState;
-use conclave_cluster_state::settings::{CONFIGURATION, POSTGRES_PARAMETER};
-use jiff::Timestamp;
+use conclave_cluster_state::settings::{CONFIGURATION, FAILOVER_PAUSED, POSTGRES_PARAMETER};
+use conclave_cluster_state::{ClusterState, RequestTopic};
 use serde::{Deserialize, Serialize};
 
-use super::{EventKind, HistoryEvent};
+use super::EventKind;
+use super::changes::Changes;
 
 /// The settings whose changes the history already contains.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -18,7 +18,7 @@ pub(super) struct RecordedSettings {
 }
 
 impl RecordedSettings {
-    pub(super) fn read(state: &ClusterState) -> Self {
+    fn read(state: &ClusterState) -> Self {
         let prefix = POSTGRES_PARAMETER.prefix();
         let mut parameters = BTreeMap::new();
         for (key, value) in state.settings().range(prefix.to_owned()..) {
@@ -28,31 +28,46 @@ impl RecordedSettings {
         let revision = state.configuration_revision();
         Self { revision, parameters }
     }
+}
 
-    pub(super) fn events_since(recorded: Option<&Self>, state: &ClusterState, now: Timestamp) -> Vec<HistoryEvent> {
-        let event = |at, text| HistoryEvent::new(EventKind::SettingsChanged, at, "cluster", text);
-        let current = Self::read(state);
-        let mut events = Vec::new();
-        let recorded_revision = recorded.map_or(0, |recorded| recorded.revision);
+impl Changes<'_> {
+    pub(super) fn record_settings(&mut self) {
+        self.record_failover_pause();
+        let current = RecordedSettings::read(self.state);
+        let recorded = self.summary.settings.replace(current.clone());
+        let recorded_revision = recorded.as_ref().map_or(0, |recorded| recorded.revision);
         if current.revision > recorded_revision {
-            let mut changes = state.setting_or_default(&CONFIGURATION).changes;
-            changes.retain(|change| change.revision > recorded_revision);
-            events.extend(changes.into_iter().map(|change| event(change.at, change.text)));
+            let changes = self.state.setting_or_default(&CONFIGURATION).changes;
+            for change in changes.into_iter().filter(|change| change.revision > recorded_revision) {
+                let origin = change.origin.unwrap_or_default();
+                self.add(EventKind::SettingsChanged, "cluster", change.text, origin).at = change.at;
+            }
         }
-        let Some(recorded) = recorded else { return events };
+        let Some(recorded) = recorded else { return };
         for (name, value) in &current.parameters {
             if recorded.parameters.get(name) != Some(value) {
-                events.push(event(
-                    now,
-                    format!("the PostgreSQL parameter {name} was set to {value}"),
-                ));
+                let text = format!("the PostgreSQL parameter {name} was set to {value}");
+                self.add_setting(POSTGRES_PARAMETER.of(name).key(), text);
             }
         }
         for name in recorded.parameters.keys() {
             if !current.parameters.contains_key(name) {
-                events.push(event(now, format!("the PostgreSQL parameter {name} was unset")));
+                let text = format!("the PostgreSQL parameter {name} was unset");
+                self.add_setting(POSTGRES_PARAMETER.of(name).key(), text);
             }
         }
-        events
+    }
+
+    fn record_failover_pause(&mut self) {
+        let is_paused = self.state.setting_or_default(&FAILOVER_PAUSED);
+        if std::mem::replace(&mut self.summary.is_failover_paused, is_paused) != is_paused {
+            let verb = if is_paused { "paused" } else { "resumed" };
+            self.add_setting(FAILOVER_PAUSED.key(), format!("automatic failover was {verb}"));
+        }
+    }
+
+    fn add_setting(&mut self, key: &str, text: String) {
+        let origin = self.request_origin(RequestTopic::Setting(key));
+        self.add(EventKind::SettingsChanged, "cluster", text, origin);
     }
 }

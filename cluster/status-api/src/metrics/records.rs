@@ -12,6 +12,7 @@ pub(crate) fn sample_records(samples: &mut Samples, state: &ClusterState, status
     let results = [
         sample_availability(samples, state, status),
         sample_drill(samples, state),
+        sample_drill_kinds(samples, state, status),
     ];
     for error in results.into_iter().filter_map(Result::err) {
         tracing::warn!(%error, "failed to read a record; its metrics are omitted");
@@ -62,6 +63,26 @@ fn sample_availability(
         let help = "Longest write pause of a failover in a `period`, or 0.";
         let longest = report.failovers.max_seconds.unwrap_or_default();
         samples.gauge("conclave_failover_max_pause_seconds", help, &labels, longest);
+    }
+    Ok(())
+}
+
+fn sample_drill_kinds(samples: &mut Samples, state: &ClusterState, status: &ClusterStatus) -> Result<(), SettingError> {
+    for result in &status.last_drills {
+        let labels = [("kind", result.kind.as_str())];
+        let help = "1 if the last test of a `kind` of fault has passed.";
+        samples.flag("conclave_drill_kind_passed", help, &labels, result.passed);
+        let help = "Unix time at which a drill last tried a `kind` of fault.";
+        samples.gauge(
+            "conclave_drill_kind_timestamp_seconds",
+            help,
+            &labels,
+            unix_time(result.at),
+        );
+    }
+    if let Some(oldest) = DrillReport::oldest_start(state)? {
+        let help = "Unix time at which the oldest drill with a report started.";
+        samples.gauge("conclave_drill_oldest_timestamp_seconds", help, &[], unix_time(oldest));
     }
     Ok(())
 }

@@ -1,14 +1,17 @@
 //! The lock of the current drill, which also tells the drill's faults from incidents.
 
 use conclave_cluster_state::settings::{Setting, drill_lock};
-use conclave_cluster_state::{ClusterState, Command};
-use jiff::Timestamp;
+use conclave_cluster_state::{ClusterState, Command, Origin, Trigger};
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 const LOCK: Setting<Option<DrillLock>> = drill_lock();
 /// A lock that lasts longer was taken while a clock was ahead.
 const MAX_LOCK_SECONDS: i64 = 3600;
+/// A renewal of the lock can be this late. The fault's first window already covers a failover, and a longer delay would
+/// call a real failure deliberate after a drill was killed.
+const RENEWAL_DELAY: SignedDuration = SignedDuration::from_secs(2);
 
 /// The drill that may inject faults. If two drills start together, the later lock wins and the other drill stops.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -20,6 +23,9 @@ pub struct DrillLock {
     pub drill: Option<u64>,
     /// The drill's latest fault.
     pub fault: Option<FaultWindow>,
+    /// The account and the purpose of the drill.
+    #[serde(default)]
+    pub requested_by: Option<Origin>,
 }
 
 /// The time in which a drill disturbs one node.
@@ -29,9 +35,40 @@ pub struct FaultWindow {
     pub node: String,
     pub from: Timestamp,
     pub until: Timestamp,
+    /// The kind of the fault, as in the drill's plan.
+    #[serde(default)]
+    pub kind: String,
+    /// Whether the node was the primary when the fault began.
+    #[serde(default)]
+    pub has_primary: bool,
+}
+
+impl FaultWindow {
+    pub fn is_switchover(&self) -> bool {
+        self.kind == "switchover"
+    }
+
+    /// Returns whether the fault makes the node's manager look as if it had failed.
+    pub fn disturbs_manager(&self) -> bool {
+        !self.is_switchover() && self.kind != "kill-database"
+    }
 }
 
 impl DrillLock {
+    /// Returns the origin of everything that the drill causes.
+    pub fn origin(&self) -> Origin {
+        Origin {
+            trigger: Trigger::Drill,
+            drill: self.drill,
+            ..self.requested_by.clone().unwrap_or_default()
+        }
+    }
+
+    /// Returns the fault from which the cluster has not recovered yet.
+    pub fn current_fault(&self, now: Timestamp) -> Option<&FaultWindow> {
+        self.fault.as_ref().filter(|fault| fault.until >= now - RENEWAL_DELAY)
+    }
+
     /// Returns the lock. One that cannot be decoded would never expire, so it counts as absent.
     pub fn read(state: &ClusterState) -> Option<Self> {
         state.setting_or_default(&LOCK)
@@ -72,12 +109,15 @@ mod tests {
             until: at(40),
             drill: Some(1),
             fault: None,
+            requested_by: None,
         };
         assert!(!lock.explains_outage("node1", "node2", at(11), at(12)));
         lock.fault = Some(FaultWindow {
             node: "node1".into(),
             from: at(10),
             until: at(20),
+            kind: "kill".into(),
+            has_primary: true,
         });
         for (before, after, start, end, expected) in [
             ("node1", "node2", 11, 25, true),

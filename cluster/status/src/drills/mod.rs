@@ -3,6 +3,7 @@
 
 mod html;
 mod lock;
+mod results;
 mod running;
 mod storage;
 
@@ -10,6 +11,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub use lock::{DrillLock, FaultWindow};
+pub use results::{DrillResult, fault_kind};
 pub use running::RunningDrill;
 pub(crate) use running::explain_drill;
 pub use storage::SignedDrillReport;

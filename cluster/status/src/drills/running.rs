@@ -1,14 +1,10 @@
 //! Shows a running drill in the status, so that no operator repairs its fault. This module does no I/O.
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::DrillLock;
 use crate::{Cause, CauseCode, ClusterStatus};
-
-/// A renewal of the lock can be this late. The fault's first window already covers a failover, and a longer delay would
-/// call a real failure deliberate after a drill was killed.
-const RENEWAL_DELAY: SignedDuration = SignedDuration::from_secs(2);
 
 /// The drill that is running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -22,11 +18,9 @@ pub struct RunningDrill {
 impl RunningDrill {
     /// Returns the drill that holds the lock.
     pub fn of(lock: &DrillLock, now: Timestamp) -> Option<Self> {
-        let fault = lock.fault.as_ref();
-        let current = fault.filter(|fault| fault.until >= now - RENEWAL_DELAY);
         lock.is_held_at(now).then(|| Self {
             id: lock.drill,
-            node: current.map(|fault| fault.node.clone()),
+            node: lock.current_fault(now).map(|fault| fault.node.clone()),
         })
     }
 

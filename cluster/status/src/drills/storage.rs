@@ -155,6 +155,14 @@ impl DrillReport {
         }
     }
 
+    /// Returns the start of the oldest drill that has a signed report.
+    ///
+    /// # Errors
+    /// Fails if a report cannot be decoded.
+    pub fn oldest_start(state: &ClusterState) -> Result<Option<Timestamp>, SettingError> {
+        Ok(headers(state)?.iter().map(|(_, header)| header.started_at).min())
+    }
+
     /// Returns the slot for the next report.
     ///
     /// # Errors
@@ -263,6 +271,7 @@ mod tests {
             until: day(1) + SignedDuration::from_secs(20),
             drill: Some(2),
             fault: None,
+            requested_by: None,
         };
         log.apply(lock.store_command());
         let mut running = report(2, day(1));

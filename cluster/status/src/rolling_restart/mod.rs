@@ -10,6 +10,7 @@ mod simulation;
 
 use std::collections::BTreeSet;
 
+use conclave_cluster_state::{Origin, Trigger};
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -65,6 +66,9 @@ pub struct RollingRestart {
     /// The reason why no more nodes are restarted.
     #[serde(default)]
     pub failure: Option<String>,
+    /// The request that started the restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requested_by: Option<Origin>,
 }
 
 /// A finished restart of one node.
@@ -159,7 +163,16 @@ impl RollingRestart {
             drained: None,
             restarted: Vec::new(),
             failure: None,
+            requested_by: None,
         })
+    }
+
+    /// Returns the origin of the drains, switchovers and stops of this restart.
+    pub fn step_origin(&self) -> Origin {
+        Origin {
+            account: self.requested_by.as_ref().and_then(|request| request.account.clone()),
+            ..Origin::new(Trigger::RollingRestart)
+        }
     }
 
     pub fn is_running(&self) -> bool {

@@ -67,7 +67,7 @@ pub struct BrokerView {
     pub port: u16,
 }
 
-/// The cluster information and operations that the API needs.
+/// The cluster information and operations that the API needs. The cluster's history names the `user` of a change.
 #[async_trait::async_trait]
 pub trait ClusterView: Send + Sync {
     /// Returns all nodes with their health.
@@ -91,15 +91,15 @@ pub trait ClusterView: Send + Sync {
     /// Returns the events after this cursor, or all retained events if there is no cursor.
     fn log(&self, since: Option<&str>) -> Vec<ClusterLogLine>;
     /// Makes a node the active one: the Raft leader and the database primary.
-    async fn make_active(&self, name: &str) -> Result<(), ClusterError>;
+    async fn make_active(&self, name: &str, user: &str) -> Result<(), ClusterError>;
     /// Removes a node from the cluster.
-    async fn remove(&self, name: &str) -> Result<(), ClusterError>;
+    async fn remove(&self, name: &str, user: &str) -> Result<(), ClusterError>;
     /// Drains a node and moves its roles to another one, or lets it take work again.
-    async fn set_drained(&self, name: &str, is_drained: bool) -> Result<(), ClusterError>;
+    async fn set_drained(&self, name: &str, is_drained: bool, user: &str) -> Result<(), ClusterError>;
     /// Returns the state of the latest rolling restart.
     fn rolling_restart(&self) -> Option<RollingRestart>;
     /// Starts a rolling restart, which continues while this node restarts.
-    async fn start_rolling_restart(&self) -> Result<RollingRestart, ClusterError>;
+    async fn start_rolling_restart(&self, user: &str) -> Result<RollingRestart, ClusterError>;
     /// Returns the host of the database, unless the nodes run it themselves.
     fn external_database_host(&self) -> Option<String> {
         None
@@ -110,7 +110,9 @@ pub trait ClusterView: Send + Sync {
     /// Returns the database backups, newest first.
     async fn backups(&self) -> Result<Vec<Backup>, ClusterError>;
     /// Creates an invitation that lets one node join.
-    async fn invite(&self) -> Result<Invitation, ClusterError>;
+    async fn invite(&self, user: &str) -> Result<Invitation, ClusterError>;
+    /// Records the user who has switched the maintenance mode. A failure does not undo the switch.
+    async fn record_maintenance_change(&self, user: &str);
 }
 
 impl Session {
@@ -261,7 +263,7 @@ impl Session {
                  `conclave cluster set-active`"
             )));
         }
-        self.cluster.remove(name).await?;
+        self.cluster.remove(name, self.username().as_str()).await?;
         Ok(node)
     }
 

@@ -46,7 +46,7 @@ impl Session {
                 node.failures.join("; ")
             )));
         }
-        Ok(self.cluster.make_active(&name).await?)
+        Ok(self.cluster.make_active(&name, self.username().as_str()).await?)
     }
 
     pub async fn cluster_nodes(&self) -> Result<List<ClusterNode>> {
@@ -93,7 +93,7 @@ impl Session {
                 existing.name, existing.address
             )));
         }
-        let Invitation { token, peer } = self.cluster.invite().await?;
+        let Invitation { token, peer } = self.cluster.invite(self.username().as_str()).await?;
         Ok(ClusterNode {
             id: node_name,
             name,

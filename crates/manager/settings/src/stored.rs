@@ -150,6 +150,7 @@ impl ClusterSettings {
             revision,
             at: clock::now(),
             text: format!("{actor} {}", self.describe_publicly(before).join(", ")),
+            origin: conclave_consensus::process_origin(),
         });
         let (hidden, values) = self
             .values

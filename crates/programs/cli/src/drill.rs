@@ -106,12 +106,7 @@ fn parse_text(text: &str) -> Result<String, String> {
 
 /// Returns the given name with the account that has called `sudo`, or else with the current account.
 fn describe_operator(name: Option<&str>) -> String {
-    let uid = nix::unistd::getuid();
-    let account = match (std::env::var("SUDO_USER"), nix::unistd::User::from_uid(uid)) {
-        (Ok(caller), _) => caller,
-        (_, Ok(Some(user))) => user.name,
-        _ => format!("UID {uid}"),
-    };
+    let account = crate::audit::calling_account();
     match name {
         Some(name) => format!("{name} (account {account})"),
         None => account,

@@ -42,6 +42,7 @@ const EXEMPT_COMMANDS: &[(&str, &str)] = &[
     (
         "they only read the nodes' data",
         "status, doctor, support-bundle, config check, snapshot check, cluster nodes, cluster status, cluster watch, \
+         cluster history, \
          cluster backup, backup list, backup verify, backup check, files status, files ls, files cat, files versions",
     ),
     (

@@ -141,7 +141,8 @@ impl Run<'_> {
         self.inject(planned, None).await?;
         observation.start = self.now();
         if planned.fault == Fault::Switchover {
-            return Ok(self.runner.admin.make_active(planned.target).await.map_err(Into::into));
+            let admin = self.runner.admin.on_behalf_of(self.recorder.origin.clone());
+            return Ok(admin.make_active(planned.target).await.map_err(Into::into));
         }
         tokio::time::sleep(self.runner.faults.wait_for(planned.fault)).await;
         Ok(Ok(()))

@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::Engine;
 use conclave_cluster_state::settings::LATEST_DRILL;
-use conclave_cluster_state::{Command, NodeRecord};
+use conclave_cluster_state::{Command, NodeRecord, Origin};
 use conclave_consensus::AdminClient;
 use conclave_runtime::{FailureTimeout, Retry, Shutdown, clock};
-use conclave_status::{DrillLock, DrillReport, FaultWindow, SignedDrillReport};
+use conclave_status::{DrillLock, DrillReport, FaultWindow, SignedDrillReport, StepReport, fault_kind};
 use jiff::Timestamp;
 use tokio::sync::{Mutex, watch};
 use uuid::Uuid;
@@ -32,6 +32,8 @@ struct InjectedFault {
     /// The time until which the lock may get no renewal, and later the end of the recovery.
     end: Timestamp,
     is_step_running: bool,
+    kind: String,
+    has_primary: bool,
 }
 
 pub(crate) struct Recorder<'a> {
@@ -39,6 +41,8 @@ pub(crate) struct Recorder<'a> {
     nodes: &'a [NodeRecord],
     pub(crate) run: Uuid,
     pub(crate) drill: u64,
+    /// The origin of everything that this drill causes.
+    pub(crate) origin: Origin,
     /// The slot that holds this drill's report.
     slot: u64,
     /// The cluster's state before this drill.
@@ -49,14 +53,22 @@ pub(crate) struct Recorder<'a> {
 }
 
 impl<'a> Recorder<'a> {
-    /// Takes the lock.
-    pub(crate) async fn start(client: &'a Client, nodes: &'a [NodeRecord], initial: DrillState) -> Result<Self> {
+    /// Takes the lock, which also announces the drill in the history.
+    pub(crate) async fn start(
+        client: &'a Client,
+        nodes: &'a [NodeRecord],
+        initial: DrillState,
+        mut origin: Origin,
+    ) -> Result<Self> {
         ensure!(!initial.is_locked(), "another drill is running");
+        let drill = initial.last_report + 1;
+        origin.drill = Some(drill);
         let recorder = Self {
             client,
             nodes,
             run: Uuid::now_v7(),
-            drill: initial.last_report + 1,
+            drill,
+            origin,
             slot: initial
                 .next_slot
                 .context("the node did not name a slot for the report")?,
@@ -83,13 +95,15 @@ impl<'a> Recorder<'a> {
     }
 
     /// Records that `node` is about to be disturbed, and that the lock may get no renewal for `duration`.
-    pub(crate) async fn begin_fault(&self, node: &str, duration: Duration) -> Result<()> {
+    pub(crate) async fn begin_fault(&self, node: &str, step: &StepReport, duration: Duration) -> Result<()> {
         let start = clock::now();
         self.fault.send_replace(Some(InjectedFault {
             node: node.to_owned(),
             start,
             end: start + duration + WINDOW_MARGIN,
             is_step_running: true,
+            kind: fault_kind(&step.step).to_owned(),
+            has_primary: step.primary_before == node,
         }));
         self.write_lock(LOCK_TTL.get()).await
     }
@@ -125,12 +139,15 @@ impl<'a> Recorder<'a> {
                 false => fault.end,
             },
             node: fault.node,
+            kind: fault.kind,
+            has_primary: fault.has_primary,
         });
         let lock = DrillLock {
             run: self.run,
             until: busy_until + ttl,
             drill: Some(self.drill),
             fault: window,
+            requested_by: Some(self.origin.clone()),
         };
         self.commit(lock.store_command()).await
     }

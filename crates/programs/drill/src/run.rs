@@ -194,7 +194,7 @@ impl Run<'_> {
             _ => DEFAULT_DURATION.get(),
         };
         self.recorder
-            .begin_fault(replaced.unwrap_or(&target.name), unrenewed)
+            .begin_fault(replaced.unwrap_or(&target.name), &report, unrenewed)
             .await?;
 
         let planned = PlannedFault {

@@ -10,7 +10,7 @@ use conclave_consensus::{AdminClient, Inspection};
 use conclave_net::NodeIdentity;
 use conclave_runtime::{Shutdown, ShutdownTrigger, clock};
 use conclave_status::{
-    ClusterStatus, DrillNode, DrillOutcome, DrillReport, NodeStatus, Objective, Severity, StepReport,
+    ClusterStatus, DrillNode, DrillOutcome, DrillReport, NodeStatus, Objective, Origin, Severity, StepReport, Trigger,
 };
 use serde::Serialize;
 use uuid::Uuid;
@@ -273,8 +273,15 @@ impl Runner {
         let nodes = &inspection.nodes;
         let status = self.client.status(&own).await?;
         let state = self.client.state_with_slot(&own).await?;
-        let recorder = Recorder::start(&self.client, nodes, state).await?;
         let is_scheduled = self.operator.is_none();
+        let reason = self.reason.clone();
+        let reason = reason.or(is_scheduled.then(|| "Scheduled switchover test".into()));
+        let origin = Origin {
+            account: self.operator.clone(),
+            reason: reason.clone(),
+            ..Origin::new(Trigger::Drill)
+        };
+        let recorder = Recorder::start(&self.client, nodes, state, origin).await?;
         let report = DrillReport {
             id: recorder.drill,
             cluster_id: status.cluster_id,
@@ -282,10 +289,7 @@ impl Runner {
             started_by: format!("{started_by} on {}", self.node_name),
             outcome: DrillOutcome::Running,
             operator: self.operator.clone(),
-            reason: self
-                .reason
-                .clone()
-                .or(is_scheduled.then(|| "Scheduled switchover test".into())),
+            reason,
             signed_by: Some(self.node_name.clone()),
             version: Some(env!("CARGO_PKG_VERSION").into()),
             nodes: status.nodes.iter().map(describe_node).collect(),

@@ -35,6 +35,7 @@ mod monitors;
 mod operations;
 mod operator_store;
 mod password_reset;
+mod planned_stop;
 mod plugin_source;
 mod preflight;
 mod primary_changes;

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use conclave_cluster_state::Origin;
 use conclave_config::NodeConfig;
 use conclave_consensus::{Consensus, identity_dir, is_failover_paused};
 use conclave_net::NodeIdentity;
@@ -12,6 +13,7 @@ use futures::FutureExt;
 use futures::future::{join_all, select_all};
 
 use crate::listeners::Listeners;
+use crate::planned_stop::{self, StopAnnouncement};
 use crate::preflight::Preflight;
 use crate::signals::{Request, Signals};
 use crate::startup::{RunningNode, TaskGroups, start_node};
@@ -41,6 +43,17 @@ enum StopCause {
     RestartRequest,
     Removed,
     CriticalFailure,
+}
+
+impl StopCause {
+    /// Returns the announcement of a stop that an operator has requested.
+    fn announcement(self, consensus: &Consensus, data_dir: &Path) -> Option<StopAnnouncement> {
+        match self {
+            Self::Signal(request) => Some(StopAnnouncement::for_signal(consensus, data_dir, request)),
+            Self::RestartRequest => Some(StopAnnouncement::for_rolling_restart(consensus, data_dir)),
+            Self::Removed | Self::CriticalFailure => None,
+        }
+    }
 }
 
 /// The runtimes beside the control plane's.
@@ -161,11 +174,12 @@ async fn run_until(
         }
         Err(error) => return Err(error),
     };
+    planned_stop::record_return(&node.consensus, &config.data_dir, &groups.monitors);
     on_start(groups.all().into_iter().cloned().collect());
     let cause = tokio::select! {
         cause = wait_for_stop_cause(&node, &groups, config_file, &mut next_request) => cause,
         reason = wait_until_outdated(&node.consensus, config.max_cluster_version()) => {
-            shut_down(&node, &groups, false).await;
+            shut_down(&node, &groups, false, None).await;
             anyhow::bail!(reason);
         }
     };
@@ -173,7 +187,11 @@ async fn run_until(
         cause,
         StopCause::Signal(Request::Reload) | StopCause::RestartRequest | StopCause::CriticalFailure
     );
+    let mut announcement = cause.announcement(&node.consensus, &config.data_dir);
     let stopping = async {
+        if let Some(announcement) = &mut announcement {
+            announcement.publish().await;
+        }
         let has_peers = node.consensus.state().borrow().nodes().len() > 1;
         if cause == StopCause::Signal(Request::HandOverAndStop) && has_peers {
             // If the other nodes are stopping too, the handover can end without a primary that could archive.
@@ -184,7 +202,8 @@ async fn run_until(
             node.gossip.announce_stop().await;
         }
         if let StopCause::Signal(Request::HandOverAndStop | Request::Reload) = cause
-            && let Err(error) = hand_over(&node).await
+            && let Some(announcement) = &announcement
+            && let Err(error) = hand_over(&node, announcement.origin()).await
         {
             tracing::warn!("failed to hand over before stopping; the other nodes will fail over: {error:#}");
         }
@@ -196,7 +215,7 @@ async fn run_until(
             // The broker keeps running, because starting it takes longer than the rest of the restart.
             node.broker.leave_running();
         }
-        shut_down(&node, &groups, !restarts).await;
+        shut_down(&node, &groups, !restarts, announcement.as_mut()).await;
         if cause == StopCause::CriticalFailure {
             wait_to_restart(&config).await;
         }
@@ -285,7 +304,7 @@ async fn log_status(node: &RunningNode) {
 
 /// Makes another node active if this one is the leader or the primary, unless failover is paused or no node can take
 /// over.
-async fn hand_over(node: &RunningNode) -> Result<()> {
+async fn hand_over(node: &RunningNode, origin: Origin) -> Result<()> {
     let me = node.consensus.me();
     let state = node.consensus.state().borrow().clone();
     let is_primary = state
@@ -300,7 +319,7 @@ async fn hand_over(node: &RunningNode) -> Result<()> {
     let handover = async {
         if let Some(successor) = node.admin.inspect().await?.successor(me) {
             tracing::info!(successor = successor.name, "handing over before stopping");
-            node.admin.make_active(&successor).await?;
+            node.admin.on_behalf_of(origin).make_active(&successor).await?;
         }
         Ok(())
     };
@@ -324,7 +343,12 @@ async fn flush_archive(node: &RunningNode) {
     }
 }
 
-async fn shut_down(node: &RunningNode, groups: &TaskGroups, flushes_archive: bool) {
+async fn shut_down(
+    node: &RunningNode,
+    groups: &TaskGroups,
+    flushes_archive: bool,
+    announcement: Option<&mut StopAnnouncement>,
+) {
     tokio::join!(
         groups.services.stop(STOP_TIMEOUT),
         groups.status_port.stop(STOP_TIMEOUT),
@@ -332,6 +356,10 @@ async fn shut_down(node: &RunningNode, groups: &TaskGroups, flushes_archive: boo
     );
     if flushes_archive {
         flush_archive(node).await;
+    }
+    // The other nodes lose this node's database and vote only now, which can be long after the first announcement.
+    if let Some(announcement) = announcement {
+        announcement.publish().await;
     }
     node.database.drain().await;
     let reports = tokio::join!(

@@ -1,12 +1,12 @@
 //! Tracks primary changes. Open console pages are notified of each step, and the new primary records the change in the
 //! history.
 
-use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::database::ChangeKind;
+use conclave_cluster_state::{ClusterState, Trigger};
 use conclave_consensus::Consensus;
 use conclave_console::WriteAvailability;
 use conclave_runtime::{Tasks, clock};
-use conclave_status::{DrillLock, PrimaryChangeRecord};
+use conclave_status::{FailoverTrigger, PlannedWork, PrimaryChangeRecord, PrimaryMove};
 use conclave_store::{PrimaryChange, Store, retry_on_unavailable};
 use tokio::sync::{mpsc, watch};
 
@@ -41,18 +41,15 @@ pub(crate) fn track(
             };
             state_sender.send_if_modified(|before| std::mem::replace(before, now) != now);
             if let Some(change) = change {
-                in_progress.get_or_insert_with(|| begin_record(&state, &change.kind));
+                let record = in_progress.get_or_insert_with(|| begin_record(&state));
+                record.is_planned &= change.kind != ChangeKind::Failover;
             } else if let Some(begun) = in_progress.take()
                 && let Some(replication) = state
                     .database()
                     .replication_config
                     .as_ref()
                     .filter(|replication| replication.primary == consensus.me())
-                && let Err(error) = finished_sender.try_send(PrimaryChangeRecord {
-                    node: primary_name(&state),
-                    epoch: replication.epoch,
-                    ..begun
-                })
+                && let Err(error) = finished_sender.try_send(finish_record(&state, begun, replication.epoch))
             {
                 tracing::warn!(%error, "failed to record a primary change in the history");
             }
@@ -77,20 +74,39 @@ pub(crate) fn track(
 }
 
 /// Returns the record of a change that has just begun. It lacks the new primary and its epoch.
-fn begin_record(state: &ClusterState, kind: &ChangeKind) -> PrimaryChangeRecord {
-    let at = clock::now();
-    let former = primary_name(state);
-    let lock = DrillLock::read(state).filter(|lock| lock.affects(&former, at));
+fn begin_record(state: &ClusterState) -> PrimaryChangeRecord {
     let config = state.database().replication_config.as_ref();
     PrimaryChangeRecord {
-        at,
+        at: clock::now(),
         epoch: 0,
-        former,
+        former: primary_name(state),
         former_timeline: config.map_or(0, |config| config.timeline),
         node: String::new(),
-        is_planned: *kind != ChangeKind::Failover,
+        is_planned: true,
         trigger: None,
-        drill: lock.and_then(|lock| lock.drill),
+        drill: None,
+        origin: None,
+    }
+}
+
+fn finish_record(state: &ClusterState, begun: PrimaryChangeRecord, epoch: u64) -> PrimaryChangeRecord {
+    // The list of changes reports a trigger that cannot be decoded.
+    let trigger = FailoverTrigger::of_timeline(state, begun.former_timeline)
+        .ok()
+        .flatten();
+    let origin = PlannedWork::new(state, clock::now()).primary_origin(PrimaryMove {
+        former: &begun.former,
+        former_timeline: begun.former_timeline,
+        trigger,
+    });
+    let follows_clean_stop = origin.is_planned() && origin.trigger != Trigger::Drill;
+    PrimaryChangeRecord {
+        node: primary_name(state),
+        epoch,
+        is_planned: begun.is_planned || follows_clean_stop,
+        drill: origin.drill,
+        origin: Some(origin),
+        ..begun
     }
 }
 

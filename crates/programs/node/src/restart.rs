@@ -10,6 +10,8 @@ use conclave_runtime::{Shutdown, clock};
 use conclave_status::rolling_restart::RestartRequest;
 use tokio::sync::watch;
 
+use crate::planned_stop;
+
 /// A request expires after this time. A node that was down for that long has restarted anyway.
 const REQUEST_TTL_SECONDS: i64 = 60;
 /// Number of handled request IDs to keep. It is more than one node receives before the first of them expires.
@@ -66,6 +68,7 @@ pub(crate) async fn handle_requests(
                 Ok(()) if request.postgres_only => {
                     tracing::info!("restarting PostgreSQL as requested");
                     if let Some(database) = &database {
+                        planned_stop::announce_postgres_restart(&consensus).await;
                         database.restart();
                     }
                 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use conclave_agent_manager::AgentNetworks;
 use conclave_backup::{BackupError, CheckedTarget};
-use conclave_cluster_state::{ClusterState, NodeRecord, Rejection};
+use conclave_cluster_state::{ClusterState, NodeRecord, Origin, Rejection, RequestTopic};
 use conclave_consensus::{AdminClient, Consensus, ConsensusError, DataLoss, NodeCondition, is_drained};
 use conclave_messaging::BrokerAddress;
 use conclave_model::{Backup, ClusterLogLine, NodeChecks, RestartStatus, RollingRestart};
@@ -54,6 +54,10 @@ impl RaftView {
         found
             .cloned()
             .ok_or_else(|| ClusterError::UnknownNode(format!("no node is named {name:?}")))
+    }
+
+    fn admin_for(&self, user: &str) -> AdminClient {
+        self.admin.on_behalf_of(Origin::rest_api(user))
     }
 
     /// Returns the address at which a node listens for its peers.
@@ -227,9 +231,9 @@ impl ClusterView for RaftView {
             .collect()
     }
 
-    async fn make_active(&self, name: &str) -> Result<(), ClusterError> {
+    async fn make_active(&self, name: &str, user: &str) -> Result<(), ClusterError> {
         let target = self.node_record(name)?;
-        let admin = Arc::clone(&self.admin);
+        let admin = self.admin_for(user);
         let switchover = self
             .tasks
             .spawn("planned switchover", async move { admin.make_active(&target).await });
@@ -239,13 +243,16 @@ impl ClusterView for RaftView {
             .map_err(to_cluster_error)
     }
 
-    async fn set_drained(&self, name: &str, is_drained: bool) -> Result<(), ClusterError> {
+    async fn set_drained(&self, name: &str, is_drained: bool, user: &str) -> Result<(), ClusterError> {
         let id = self.node_record(name)?.id;
-        self.admin.set_drained(id, is_drained).await.map_err(to_cluster_error)?;
+        self.admin_for(user)
+            .set_drained(id, is_drained)
+            .await
+            .map_err(to_cluster_error)?;
         let inspection = self.admin.inspect().await.map_err(to_cluster_error)?;
         let is_active = inspection.leader == Some(id) || inspection.is_primary(id);
         match inspection.successor(id).filter(|_| is_drained && is_active) {
-            Some(successor) => self.make_active(&successor.name).await,
+            Some(successor) => self.make_active(&successor.name, user).await,
             None => Ok(()),
         }
     }
@@ -255,26 +262,33 @@ impl ClusterView for RaftView {
         stored_restart(&self.consensus.state().borrow()).ok()?.map(restart_view)
     }
 
-    async fn start_rolling_restart(&self) -> Result<RollingRestart, ClusterError> {
+    async fn start_rolling_restart(&self, user: &str) -> Result<RollingRestart, ClusterError> {
         if self.is_embedded {
             return Err(ClusterError::Rejected("an embedded manager cannot restart".into()));
         }
         let status = self.status.status().await;
-        let started = start_restart(&self.admin, RestartOptions::default(), &status).await;
+        let started = start_restart(&self.admin_for(user), RestartOptions::default(), &status).await;
         started.map(restart_view).map_err(to_cluster_error)
     }
 
-    async fn remove(&self, name: &str) -> Result<(), ClusterError> {
-        self.admin
+    async fn remove(&self, name: &str, user: &str) -> Result<(), ClusterError> {
+        self.admin_for(user)
             .remove(&self.node_record(name)?, DataLoss::Refuse)
             .await
             .map(drop)
             .map_err(to_cluster_error)
     }
 
-    async fn invite(&self) -> Result<Invitation, ClusterError> {
+    async fn record_maintenance_change(&self, user: &str) {
+        let record = RequestTopic::MaintenanceMode.record(Origin::rest_api(user), conclave_runtime::clock::now());
+        if let Err(error) = self.consensus.propose(record).await {
+            tracing::warn!(%error, "failed to record the user who changed the maintenance mode in the history");
+        }
+    }
+
+    async fn invite(&self, user: &str) -> Result<Invitation, ClusterError> {
         let token = self
-            .admin
+            .admin_for(user)
             .create_join_token(JOIN_TOKEN_TTL)
             .await
             .map_err(to_cluster_error)?;

@@ -7,9 +7,11 @@ use conclave_chaos_tests::hosts::on_three_hosts;
 use conclave_chaos_tests::{TestCluster, call, database_only, wait_for};
 use conclave_runtime::process::{Process, Signal, find};
 use conclave_status::{Availability, DrillReport, FailoverTrigger, PrimaryChangeRecord};
+use conclave_status_api::EventKind;
 use serde_json::{Value, json};
 
 use crate::faults::status::contract::assert_matches_schema;
+use crate::faults::status::history::wait_for_event;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -116,6 +118,44 @@ async fn assert_changes_name_the_drill_and_their_trigger(test: &TestCluster) {
     }
 }
 
+async fn assert_history_marks_the_drill(test: &TestCluster, steps: usize) {
+    let events = wait_for_event(test, 2, 0, EventKind::DrillFinished).await;
+    let start = events.iter().position(|event| event.kind == EventKind::DrillStarted);
+    let events = &events[start.unwrap()..];
+    let faults = events.iter().filter(|event| event.kind == EventKind::DrillFault);
+    assert_eq!(faults.count(), steps, "{events:#?}");
+    let kinds = [EventKind::DrillStarted, EventKind::NodeDown, EventKind::PrimaryChanged];
+    for event in events.iter().filter(|event| kinds.contains(&event.kind)) {
+        assert!(
+            event.planned && event.origin.drill == Some(1),
+            "{event:?} in {events:#?}"
+        );
+        assert!(event.origin.account.is_some(), "{event:?}");
+    }
+}
+
+/// Checks that the failed switchover of drill 2 has not replaced the results of drill 1.
+async fn assert_each_kind_keeps_its_result(test: &TestCluster) {
+    let has_result = |kind: &'static str, drill: u64| {
+        move |status: &Value| {
+            let mut results = status["last_drills"].as_array().unwrap().iter();
+            results.any(|result| result["kind"] == kind && result["drill"] == drill)
+        }
+    };
+    test.wait_for_status(2, "the result of drill 2", has_result("switchover", 2))
+        .await;
+    test.wait_for_status(2, "the result of drill 1", has_result("kill-database", 1))
+        .await;
+    let (_, metrics) = test.consul(2).get("/metrics").await.unwrap();
+    for sample in [
+        "conclave_drill_kind_passed{kind=\"switchover\"} 0",
+        "conclave_drill_kind_passed{kind=\"kill-database\"} 1",
+        "conclave_drill_kind_timestamp_seconds{kind=\"kill-database\"} ",
+    ] {
+        assert!(metrics.contains(sample), "{sample}: {metrics}");
+    }
+}
+
 fn check_drill(plan: &[&str], expected_steps: &[&str]) {
     on_three_hosts(Value::Null, async |test, _| {
         assert_refused(test, &[], "add --yes to confirm");
@@ -172,6 +212,7 @@ fn check_drill(plan: &[&str], expected_steps: &[&str]) {
         assert_eq!(report["uses_rest"], true);
         assert_changes_name_the_drill_and_their_trigger(test).await;
         assert_outages_match_the_client(test, &report).await;
+        assert_history_marks_the_drill(test, expected_steps.len()).await;
         assert_eq!(test.consul(2).json("/v1/cluster/drills/1").await.unwrap(), report);
         assert_eq!(
             test.consul(3).get("/v1/cluster/drills/1/report.html").await.unwrap().1,
@@ -193,6 +234,7 @@ fn check_drill(plan: &[&str], expected_steps: &[&str]) {
             ),
             (Some(1), &json!(false), &Value::Null)
         );
+        assert_each_kind_keeps_its_result(test).await;
     });
 }
 

@@ -95,7 +95,7 @@ async fn history_and_webhooks_survive_the_loss_of_the_leader() {
     let leader = test.leader(1).await.unwrap();
     let witness = leader % 3 + 1;
     let last = (leader + 1) % 3 + 1;
-    let seen = wait_for_event(&test, leader, 0, "text", "node3 joined the cluster").await;
+    let seen = wait_for_event(&test, leader, 0, "subject", "node3").await;
     // A new webhook starts with the next event, so it may lack those of the cluster's first seconds.
     let before_kill = history(&test, leader).await.last().unwrap()["id"].as_u64().unwrap();
     receiver.respond_with(500);

@@ -3,6 +3,7 @@
 mod alerts;
 mod availability;
 pub(crate) mod contract;
+pub(crate) mod history;
 mod liveness;
 mod metrics_reference;
 mod monitoring;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use conclave_runtime::clock;
-use conclave_status::{Availability, ClusterStatus, Outage, OutageCause, Period};
+use conclave_status::{Availability, ClusterStatus, Outage, Period};
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 
 use crate::api::ApiError;
-use crate::formatting::{format_duration, pluralize, render_time};
+use crate::formatting::{capitalize, format_duration, pluralize, render_time};
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
@@ -130,16 +130,7 @@ fn position(time: Timestamp, period: Period) -> String {
 }
 
 fn describe(outage: &Outage) -> String {
-    let change = format!("{} → {}", outage.primary_before, outage.primary_after);
-    match outage.cause {
-        OutageCause::Switchover => format!("Switchover, {change}"),
-        OutageCause::Failover => format!("Failover, {change}"),
-        OutageCause::NoQuorum => "No quorum".into(),
-        OutageCause::NodesDown => "The managers were not running".into(),
-        OutageCause::DatabaseUnavailable => "The database did not commit".into(),
-        OutageCause::VirtualIp => "The virtual IP did not respond".into(),
-        OutageCause::Other => "Other causes".into(),
-    }
+    capitalize(&outage.describe())
 }
 
 fn render_outages(outages: &[Outage]) -> Markup {

@@ -6,7 +6,9 @@ use conclave_auth::Permission;
 use conclave_model::{Backup, List, Maintenance, MaintenanceStatus, RestartStatus, RollingRestart, Switch};
 use conclave_runtime::clock;
 use conclave_status::details::Optional;
-use conclave_status::{Cause, CauseCode, ClusterStatus, ComponentHealth, Health, NodeReport, NodeStatus, RootCause};
+use conclave_status::{
+    Cause, CauseCode, ClusterStatus, ComponentHealth, Health, NodeReport, NodeStatus, Origin, RootCause,
+};
 use conclave_types::format_size;
 use maud::{Markup, html};
 
@@ -174,9 +176,11 @@ fn down_nodes(status: &ClusterStatus) -> Vec<&str> {
 /// Renders the cluster's status, and how many node failures it tolerates.
 pub(crate) fn render_status(status: &ClusterStatus) -> Markup {
     let down = down_nodes(status);
+    let is_stopped = |name: &&str| status.stopped_nodes.contains_key(*name);
+    let (stopped, failed): (Vec<&str>, Vec<&str>) = down.iter().copied().partition(is_stopped);
     let (icon, headline) = match status.status {
         Health::Healthy => (StatusIcon::Active, "Healthy"),
-        Health::Degraded if down.is_empty() => (StatusIcon::Warning, "Degraded"),
+        Health::Degraded if failed.is_empty() => (StatusIcon::Warning, "Degraded"),
         Health::Degraded => (StatusIcon::Failed, "Degraded"),
         Health::Unavailable => (StatusIcon::Failed, "Unavailable"),
     };
@@ -192,12 +196,19 @@ pub(crate) fn render_status(status: &ClusterStatus) -> Markup {
         spare => format!("Tolerates {}.", pluralize(spare, "node failure")),
     };
     let root_cause = status.root_causes().first().map(|root| root.cause);
-    let verb = if down.len() == 1 { " is down" } else { " are down" };
+    let absent: Vec<String> = [(failed, "down"), (stopped, "stopped as planned")]
+        .into_iter()
+        .filter(|(names, _)| !names.is_empty())
+        .map(|(names, state)| {
+            let verb = if names.len() == 1 { "is" } else { "are" };
+            format!("{} {verb} {state}", names.join(", "))
+        })
+        .collect();
     status_line(
         icon,
         html! {
             (headline)
-            @if !down.is_empty() { ": " (down.join(", ")) (verb) }
+            @if !down.is_empty() { ": " (absent.join(", and ")) }
             @else if let Some(cause) = root_cause {
                 ": " (cause.what) ", " (truncate(&short_cause(&cause.why).replace('`', ""), 80))
             }
@@ -226,16 +237,20 @@ pub(crate) fn render_causes(status: &ClusterStatus) -> Markup {
 fn render_root_cause(status: &ClusterStatus, root: &RootCause<'_>) -> Markup {
     let cause = root.cause;
     let down = down_nodes(status);
+    let stop = status.stopped_nodes.get(&cause.what).and_then(Origin::describe);
     let title = match cause.code {
         CauseCode::NoQuorum if !down.is_empty() => {
             format!("No quorum: {} cannot reach {}", status.answered_by, down.join(", "))
         }
+        _ if stop.is_some() => format!("{} was stopped ({})", cause.what, stop.as_deref().unwrap_or_default()),
         _ if down.contains(&cause.what.as_str()) => format!("{} is down", cause.what),
         _ => format!("{}: {}", cause.what, short_cause(&cause.why)),
     };
     let is_starting = status.node(&cause.what).is_some_and(|node| node.is_starting);
     let remedy = if is_starting {
         CauseCode::NodeStarting.remedy()
+    } else if stop.is_some() {
+        "Wait for its restart, or run `systemctl start conclave` on it when the maintenance has ended."
     } else {
         &cause.remedy
     };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::response::Response;
 use conclave_model::{Backup, List, Switch, Time};
-use conclave_status::{ClusterStatus, DrillOutcome, DrillReport, Outage, PrimaryChangeRecord, Severity};
+use conclave_status::{ClusterStatus, DrillOutcome, DrillReport, Origin, Outage, PrimaryChangeRecord, Severity};
 use conclave_types::format_size;
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
@@ -38,15 +38,20 @@ struct HistoryEvent {
     subject: String,
     text: String,
     severity: Option<Severity>,
+    #[serde(default)]
+    planned: bool,
 }
 
 impl HistoryEvent {
     fn icon(&self) -> (StatusIcon, &'static str) {
         match self.kind.as_str() {
-            "cause_started" | "drill_finished" if self.severity == Some(Severity::Warning) => {
+            "cause_started" | "drill_finished" | "restart_finished" if self.severity == Some(Severity::Warning) => {
                 (StatusIcon::Warning, "warning")
             }
-            "node_down" | "cause_started" => (StatusIcon::Failed, "problem"),
+            "node_down" | "node_stopped" | "cause_started" | "writes_paused" | "drill_fault" if self.planned => {
+                (StatusIcon::Stopped, "planned")
+            }
+            "node_down" | "cause_started" | "writes_paused" => (StatusIcon::Failed, "problem"),
             _ => (StatusIcon::Succeeded, "completed"),
         }
     }
@@ -113,7 +118,7 @@ pub(super) async fn render_records(
         Some(switches) => switches.items.clone(),
         None => changes.iter().take(LISTED_CHANGES).map(switch_without_pause).collect(),
     };
-    let drills = render_drills(visitor).await?;
+    let drills = render_drills(visitor, status).await?;
     Ok(html! {
         (availability::render_availability(record))
         section #history {
@@ -175,7 +180,7 @@ fn drill_link(visitor: &Visitor, id: u64) -> Markup {
     html! { a.nowrap href=(visitor.page_url(&format!("/cluster/drills/{id}"))) { "Drill " (id) } }
 }
 
-async fn render_drills(visitor: &Visitor) -> Result<Markup, ApiError> {
+async fn render_drills(visitor: &Visitor, status: &ClusterStatus) -> Result<Markup, ApiError> {
     let limit = if visitor.param("drills") == "all" {
         usize::MAX
     } else {
@@ -201,6 +206,16 @@ async fn render_drills(visitor: &Visitor) -> Result<Markup, ApiError> {
             td.dim.wideonly { (drill.operator.as_ref().unwrap_or(&drill.started_by)) }
             td.dim.num { (render_time(drill.started_at)) }
         } } } } }
+        @if !status.last_drills.is_empty() { details.fold {
+            summary { "Last result of each kind" }
+            table { tbody { @for result in &status.last_drills { tr {
+                @let outcome = if result.passed { DrillOutcome::Passed } else { DrillOutcome::Failed };
+                td.nowrap { (result.kind) }
+                td { (icon(outcome).with_label(outcome.label())) }
+                td.wideonly { (drill_link(visitor, result.drill)) }
+                td.dim.num { (render_time(result.at)) }
+            } } } }
+        } }
     } })
 }
 
@@ -222,6 +237,8 @@ pub(super) async fn render_running_drill(visitor: &Visitor) -> Result<Markup, Ap
 fn render_reason(visitor: &Visitor, switch: &Switch, record: Option<&PrimaryChangeRecord>) -> Markup {
     let drill = record.and_then(|record| record.drill);
     let trigger = record.and_then(|record| record.trigger);
+    let origin = record.and_then(|record| record.origin.as_ref());
+    let request = origin.filter(|_| drill.is_none()).and_then(Origin::describe);
     let is_failover = !switch.is_planned || trigger.is_some();
     let is_incident = is_failover && drill.is_none();
     let icon = if is_incident {
@@ -235,6 +252,7 @@ fn render_reason(visitor: &Visitor, switch: &Switch, record: Option<&PrimaryChan
         @if let Some(id) = drill { span.tag { (drill_link(visitor, id)) } }
         @if let Some(trigger) = trigger { span { (trigger.describe(&switch.former)) } }
         @else if is_failover { span.dim { "The trigger was not recorded" } }
+        @else if let Some(request) = request { span { (capitalize(&request)) } }
     }
 }
 

@@ -168,7 +168,10 @@ async fn cluster_update(session: &Session, request: UpdateCluster) -> Result<Ren
 }
 
 async fn set_drained(session: &Session, is_drained: bool, name: String) -> Result<()> {
-    Ok(session.cluster.set_drained(&name, is_drained).await?)
+    Ok(session
+        .cluster
+        .set_drained(&name, is_drained, session.username().as_str())
+        .await?)
 }
 
 async fn rolling_restart(session: &Session) -> Result<RollingRestart> {
@@ -179,5 +182,8 @@ async fn rolling_restart(session: &Session) -> Result<RollingRestart> {
 }
 
 async fn start_rolling_restart(session: &Session) -> Result<RollingRestart> {
-    Ok(session.cluster.start_rolling_restart().await?)
+    Ok(session
+        .cluster
+        .start_rolling_restart(session.username().as_str())
+        .await?)
 }

@@ -76,6 +76,12 @@ async fn set_maintenance(session: &Session, is_active: bool) -> Result<Rendered<
         true => Some(maintenance(session).await?),
         false => None,
     };
+    if changed.is_some() {
+        session
+            .cluster
+            .record_maintenance_change(session.username().as_str())
+            .await;
+    }
     // A 304 tells clients that the manager is already in the requested mode.
     Ok(Rendered::or_empty(StatusCode::OK, changed, StatusCode::NOT_MODIFIED))
 }

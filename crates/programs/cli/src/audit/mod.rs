@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use clap::ArgMatches;
 use conclave_audit::{AuditQueue, RunningCommand};
+use conclave_cluster_state::{Origin, Trigger};
 use conclave_config::NodeConfig;
 use conclave_consensus::identity_dir;
 use conclave_net::NodeIdentity;
@@ -21,6 +22,7 @@ use crate::Command;
 use commands::Invocation;
 
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_ACCOUNT_BYTES: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The audit entry of the command that this process runs.
@@ -47,6 +49,7 @@ impl CommandAudit {
             started_at: clock::now(),
             running: None,
         };
+        conclave_consensus::set_process_origin(audit.origin());
         if let Some(config) = audit.existing_node() {
             let started = AuditQueue::new(&config.data_dir).start_command(audit.record(&config));
             audit.running = started.inspect_err(warn).ok();
@@ -77,6 +80,15 @@ impl CommandAudit {
         }
     }
 
+    /// Returns the origin that the cluster's history shows. It omits the arguments, because the history is public.
+    fn origin(&self) -> Origin {
+        let mut command = format!("conclave {}", self.invocation.name);
+        if let Ok(config) = conclave_config::load(&self.config_file) {
+            command = format!("{command} on {}", config.node.name);
+        }
+        Origin::new(Trigger::Command).by(&calling_account()).because(command)
+    }
+
     /// Returns the configuration if the node belongs to a cluster. The command itself reports an invalid one.
     fn existing_node(&self) -> Option<NodeConfig> {
         let config = conclave_config::load(&self.config_file).ok()?;
@@ -97,6 +109,13 @@ impl CommandAudit {
         }
         KeyedAuditRecord::new(record, self.started_at)
     }
+}
+
+/// Returns the account that has called `sudo`, or else the current account.
+pub(crate) fn calling_account() -> String {
+    let is_name = |name: &String| (1..=MAX_ACCOUNT_BYTES).contains(&name.len()) && !name.contains(char::is_control);
+    let caller = std::env::var("SUDO_USER").ok().filter(is_name);
+    caller.unwrap_or_else(account_name)
 }
 
 fn account_name() -> String {

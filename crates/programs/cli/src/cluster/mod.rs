@@ -5,6 +5,7 @@
 //! the remedy), and 2 for incorrect usage. `status` also exits with 1 if the cluster is unavailable.
 
 mod drain;
+mod history;
 mod init;
 mod join;
 mod lifecycle;
@@ -102,7 +103,8 @@ pub(crate) enum ClusterCommand {
     /// Restart the cluster one node at a time, with the active node last.
     ///
     /// Before a manager restarts, it finishes the custom workflows that run on it. The leader drives the restart, so
-    /// that continues if this command is killed. Ctrl-C cancels it.
+    /// that continues if this command is killed. Ctrl-C cancels it. If the same restart is already running, the
+    /// command follows that one.
     #[command(after_help = "Example:\n  conclave cluster restart --rolling")]
     Restart {
         #[command(flatten)]
@@ -201,6 +203,13 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         discard_archived_writes: bool,
     },
+    /// List what happened in a period, with the account, the drill or the failure behind each event.
+    ///
+    /// The history reaches back at least 13 months. It needs neither the database nor a quorum.
+    #[command(after_help = "Examples:\n  \
+        conclave cluster history --since 2h\n  \
+        conclave cluster history --since '2026-11-10 03:00' --until '2026-11-10 03:30' --json")]
+    History(history::HistoryCommand),
     /// Print cluster events as they happen, until interrupted.
     Watch(NodeArgs),
 }
@@ -396,6 +405,7 @@ pub(crate) async fn run(command: ClusterCommand) -> Result<ExitCode> {
             recovery::recover(&node, i_have_lost_the_majority, discard_archived_writes).await?;
             stranded_agents::warn_about_recovery(&node)?;
         }
+        ClusterCommand::History(command) => history::run(command).await?,
         ClusterCommand::Watch(node) => watch::watch(&node).await?,
         ClusterCommand::Status(node) => return status::status(&node).await,
     }

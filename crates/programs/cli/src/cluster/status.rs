@@ -8,7 +8,9 @@ use bytes::Bytes;
 use conclave_config::NodeConfig;
 use conclave_net::HttpsClient;
 use conclave_status::details::{BackupDetails, FilesDetails};
-use conclave_status::{ClusterStatus, Health, NodeReport, NodeStatus, RunningDrill, UpgradeStatus, VirtualIpStatus};
+use conclave_status::{
+    ClusterStatus, DrillResult, Health, NodeReport, NodeStatus, RunningDrill, UpgradeStatus, VirtualIpStatus,
+};
 use conclave_types::format_size;
 use http_body_util::Full;
 use serde::de::DeserializeOwned;
@@ -190,6 +192,9 @@ fn format_status(status: &ClusterStatus) -> String {
         status.answered_by
     )];
     lines.extend(status.drill.as_ref().map(RunningDrill::describe));
+    for (name, origin) in &status.stopped_nodes {
+        lines.extend(origin.describe().map(|origin| format!("{name} was stopped ({origin})")));
+    }
     lines.push(format!(
         "{:<10} {:<16} {:<12} {:<10} {:<10} {:<14} {:<14} {:<10} {:<8} {}",
         "NODE", "ADDRESS", "STATUS", "RAFT", "POSTGRES", "FILES", "LAG", "FREE DISK", "VERSION", "CERTIFICATE UNTIL"
@@ -214,6 +219,10 @@ fn format_status(status: &ClusterStatus) -> String {
             .recovery_point
             .map(|point| format!("the backups can be restored up to {point}")),
     );
+    if !status.last_drills.is_empty() {
+        let results: Vec<String> = status.last_drills.iter().map(DrillResult::describe).collect();
+        lines.push(format!("last drills: {}", results.join(", ")));
+    }
     for report in status.reports() {
         let reasons = report
             .executor()

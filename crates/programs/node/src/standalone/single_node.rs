@@ -94,15 +94,15 @@ impl ClusterView for SingleNode {
         Vec::new()
     }
 
-    async fn make_active(&self, _name: &str) -> Result<(), ClusterError> {
+    async fn make_active(&self, _name: &str, _user: &str) -> Result<(), ClusterError> {
         Err(no_cluster())
     }
 
-    async fn remove(&self, _name: &str) -> Result<(), ClusterError> {
+    async fn remove(&self, _name: &str, _user: &str) -> Result<(), ClusterError> {
         Err(no_cluster())
     }
 
-    async fn set_drained(&self, _name: &str, _is_drained: bool) -> Result<(), ClusterError> {
+    async fn set_drained(&self, _name: &str, _is_drained: bool, _user: &str) -> Result<(), ClusterError> {
         Err(no_cluster())
     }
 
@@ -110,7 +110,7 @@ impl ClusterView for SingleNode {
         None
     }
 
-    async fn start_rolling_restart(&self) -> Result<RollingRestart, ClusterError> {
+    async fn start_rolling_restart(&self, _user: &str) -> Result<RollingRestart, ClusterError> {
         Err(no_cluster())
     }
 
@@ -122,7 +122,9 @@ impl ClusterView for SingleNode {
         Err(no_cluster())
     }
 
-    async fn invite(&self) -> Result<Invitation, ClusterError> {
+    async fn record_maintenance_change(&self, _user: &str) {}
+
+    async fn invite(&self, _user: &str) -> Result<Invitation, ClusterError> {
         Err(no_cluster())
     }
 }

@@ -14,7 +14,6 @@ use conclave_net::{ClusterKey, PublicCertificate};
 use conclave_postgres::parameters::Parameters;
 use conclave_runtime::clock;
 use conclave_settings::{ClusterSettings, HIDDEN, node_retention, shortened_retention};
-use nix::unistd::{Uid, User};
 use serde_json::{Value, json};
 
 use super::{cluster_key, postgres, rollout};
@@ -301,7 +300,7 @@ impl<'a> Change<'a> {
         if self.settings.values == self.before.values {
             return Ok(self.before.revision);
         }
-        let actor = format!("{} on {}", operator_name(), self.config.node.name);
+        let actor = format!("{} on {}", crate::audit::calling_account(), self.config.node.name);
         let stored = self.settings.seal(&self.before, &actor)?;
         match self
             .admin
@@ -367,13 +366,4 @@ impl<'a> Change<'a> {
         args.node.print_result(&value, &lines.join("\n"));
         Ok(())
     }
-}
-
-fn operator_name() -> String {
-    let uid = Uid::current();
-    let account = User::from_uid(uid).ok().flatten().map(|user| user.name);
-    std::env::var("SUDO_USER")
-        .ok()
-        .or(account)
-        .unwrap_or_else(|| format!("user {uid}"))
 }
