@@ -175,7 +175,7 @@ impl Cluster {
             term: self.term,
             voters: Some(self.log.state.nodes().values().map(|node| node.name.clone()).collect()),
             quorum_lost_at: None,
-            samples: Some((&previous, &self.causes)),
+            samples: Some((previous.as_slice(), self.causes.as_slice())),
             steps: std::mem::take(&mut self.steps),
         };
         let changes = Changes::since(&self.summary, &self.log.state, leader, self.now).unwrap();

@@ -10,6 +10,19 @@ use crate::comparison::incompatibilities;
 /// The changes that the comparison rejects, although neither release has to read the other's form. Each needs a comment
 /// that says why. Recording a release empties the list.
 const REVIEWED_CHANGES: &[&str] = &[
+    // Version 0.6 reads each of these as `other`.
+    "status-api::EventKind.drill_fault",
+    "status-api::EventKind.drill_started",
+    "status-api::EventKind.node_drained",
+    "status-api::EventKind.node_stopped",
+    "status-api::EventKind.node_undrained",
+    "status-api::EventKind.restart_finished",
+    "status-api::EventKind.restart_started",
+    "status-api::EventKind.writes_paused",
+    "status::OutageCause.planned_stop",
+    // These are optional parameters of a request, which no node sends to another one.
+    "status-api::HistoryQuery.since",
+    "status-api::HistoryQuery.until",
     // A worker only sent it for an operation that version 0.3 had started.
     "workdirs::Action.AdoptLease",
     // Version 0.6 takes its absence for `false`, and then repeats an operation without undoing it first.
