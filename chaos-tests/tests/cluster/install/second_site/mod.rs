@@ -346,7 +346,7 @@ impl Sites {
         let secret = json!({"value": "second site"});
         self.api(SECOND_IP).send("PUT /secrets/written", secret).await;
         self.standby2
-            .run("conclave cluster settings set retention.audit_days=2555");
+            .run("conclave cluster settings set retention.audit_days=2555 --accept-data-loss");
         self.host.kill();
 
         let wipe = self.page.next_block("rm -rf");
