@@ -1,6 +1,7 @@
 //! API behaviour without faults, on a standalone API, the shared manager or in-process managers.
 
 mod advised_commands;
+mod agent_workflows;
 mod atomic_requests;
 mod audit_actions;
 mod audit_forms;

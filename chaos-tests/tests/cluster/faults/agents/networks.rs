@@ -12,6 +12,7 @@ const SECOND_ADDRESS: &str = "10.77.1.2";
 const HOST: &str = "10.77.0.12";
 /// The router's address, at which the test is a load balancer.
 const BALANCER: &str = "10.77.2.1";
+const FALLBACK: &str = "manager.test";
 
 async fn balance(port: u16) {
     let listener = TcpListener::bind((BALANCER, port)).await.unwrap();
@@ -68,13 +69,17 @@ fn agents_use_only_the_addresses_of_their_network() {
 
         assert_eq!(testbed.instance("other", "host").await["state"], "creating");
 
+        // The host cannot reach this name, which must not keep its agents from using their networks.
+        testbed.machines[HOST].run(&format!("echo 127.0.0.1 {FALLBACK} >> /etc/hosts"));
+        let set_name = ["cluster", "settings", "set", "virtual_ip.name", FALLBACK];
+        testbed.test.conclave(1, &set_name).unwrap();
         for (network, address) in [("second", SECOND_ADDRESS), ("stable", "conclave.test")] {
             let execution = install(testbed, network).await;
             testbed.assert_ends_with(&execution, "terminated").await;
             let host = testbed.instance(network, "host").await;
             assert_eq!(
                 host["runtime_properties"]["cloudify_agent"]["rest_host"],
-                json!([address])
+                json!([address, FALLBACK])
             );
 
             let agents = format!("agents?deployment_id={network}");

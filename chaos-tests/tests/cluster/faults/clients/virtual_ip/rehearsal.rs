@@ -85,4 +85,21 @@ async fn check(hosts: &Hosts) {
     copy.wait_for_cause(1, "cluster_unclaimed").await;
     assert_eq!(acquisitions(), before);
     assert!(holders(hosts).is_empty());
+
+    // A claim in a subnet that the address does not fit succeeds, and does not report a holder.
+    hosts.ip(2, "address flush dev eth1");
+    let claimed = copy.conclave(1, &claim).unwrap_or_else(|error| copy.fail(&error));
+    assert_eq!(
+        claimed["virtual_ip"],
+        json!({"address": ADDRESS, "name": null, "holder": null})
+    );
+    hosts.ip(2, "address add 198.51.100.12/24 dev eth1");
+    let with_address = ["backup", "claim", "--virtual-ip", "198.51.100.10"];
+    for is_changed in [true, false] {
+        let claimed = copy
+            .conclave(1, &with_address)
+            .unwrap_or_else(|error| copy.fail(&error));
+        assert_eq!(claimed["virtual_ip"]["holder"], "node1", "{claimed}");
+        assert_eq!(claimed["changed"], is_changed, "{claimed}");
+    }
 }
