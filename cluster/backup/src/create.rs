@@ -1,16 +1,19 @@
-//! Creates a base backup: copies the database, checks the copy with `pg_verifybackup`, uploads it, reads it back, and
-//! writes the manifest last.
+//! Creates a base backup: streams a copy of the database to the target, checks it on the way, reads it back, and writes
+//! the manifest last.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::time::Duration;
 
-use conclave_cluster_state::database::Lsn;
-use conclave_postgres::{Launcher, run_program};
+use conclave_postgres::{DatabaseError, Launcher, output_tail};
 use conclave_runtime::clock;
+use conclave_runtime::process::Process;
 use conclave_types::Credential;
+use tokio::process::{Child, Command};
 
-use crate::manifest::{Manifest, PostgresManifest, VERSION};
-use crate::wal::SegmentSize;
+use crate::backup_slot::BackupSlot;
+use crate::manifest::{Compression, Manifest};
 use crate::{BackupError, BackupRepository, ScratchDirectory, pack};
 
 /// The time for which a program may make no progress.
@@ -28,9 +31,9 @@ pub struct CreateOptions {
     pub user: String,
     /// Password of `user`.
     pub password: Credential,
-    /// Staging directory for the copy, which needs as much space as the data directory. It is emptied first and removed
-    /// at the end.
-    pub spool: PathBuf,
+    /// A directory whose lock makes concurrent backups wait for each other. It is emptied first and removed at the end.
+    pub work_dir: PathBuf,
+    pub compression: Compression,
     pub cluster_id: String,
     /// Owner name of this cluster incarnation. A repository belongs to one incarnation.
     pub owner: String,
@@ -49,52 +52,56 @@ pub struct CreateOptions {
     fields(primary = options.host.as_str(), backup = tracing::field::Empty)
 )]
 pub async fn create(repository: &BackupRepository, options: &CreateOptions) -> Result<Manifest, BackupError> {
-    let spool = ScratchDirectory::lock(&options.spool, &options.programs.account).await?;
-    let result = copy_and_upload(repository, options, &spool).await;
-    spool.remove()?;
+    let work_dir = ScratchDirectory::lock(&options.work_dir, &options.programs.account).await?;
+    let result = back_up(repository, options, work_dir.path()).await;
+    work_dir.remove()?;
     result
 }
 
-async fn copy_and_upload(
-    repository: &BackupRepository,
-    options: &CreateOptions,
-    spool: &ScratchDirectory,
-) -> Result<Manifest, BackupError> {
+async fn back_up(repository: &BackupRepository, options: &CreateOptions, dir: &Path) -> Result<Manifest, BackupError> {
     let began_at = clock::now();
-    let data = spool.path().join("data");
-    copy(options, spool.path(), &data).await?;
-    verify(&options.programs, spool.path(), &data).await?;
-    let (timeline, start_lsn, end_lsn) = wal_range(&data)?;
-    let control = options.programs.control_data(&data).await?;
-    let system_id = control.system_id.as_str();
-    let segment_size = SegmentSize::try_from(control.segment_bytes).map_err(BackupError::other)?;
-    let version_file = data.join("PG_VERSION");
-    let version = std::fs::read_to_string(&version_file).map_err(BackupError::file("read", &version_file))?;
-    repository.claim(system_id, &options.owner).await?;
-    let id = reserve_id(repository, system_id, began_at).await?;
+    let slot = BackupSlot::create(client_command(options, "psql", dir)?).await?;
+    let system_id = slot.system_id.clone();
+    repository.claim(&system_id, &options.owner).await?;
+    let id = reserve_id(repository, &system_id, began_at).await?;
     tracing::Span::current().record("backup", id.as_str());
-    let uploaded = pack::upload(repository, system_id, &id, &data).await;
+
+    let copy = async {
+        let (program, tar) = start_copy(options, dir)?;
+        let upload = pack::upload(repository, &system_id, &id, tar, options.compression);
+        let (ended, uploaded) = tokio::join!(wait_for_copy(program), upload);
+        // A failed upload makes the program fail, and a failed program leaves an incomplete archive.
+        let (parts, checked) = uploaded?;
+        ended?;
+        let summary = checked.map_err(|error| BackupError::Damaged {
+            what: "the copy of the database".into(),
+            reason: error.to_string(),
+        })?;
+        Ok::<_, BackupError>((parts, summary))
+    };
+    let copied = copy.await;
+    drop(slot);
     // The parts of a failed upload would keep a full target full.
-    if uploaded.is_err()
-        && let Err(error) = repository.remove_backup(system_id, &id).await
+    if copied.is_err()
+        && let Err(error) = repository.remove_backup(&system_id, &id).await
     {
         tracing::warn!(%error, "failed to remove the incomplete backup; `conclave backup prune` removes it later");
     }
-    let parts = uploaded?;
+    let (parts, summary) = copied?;
     let manifest = Manifest {
-        version: VERSION,
+        version: options.compression.manifest_version(),
         id,
-        system_id: system_id.to_owned(),
+        system_id,
         cluster_id: options.cluster_id.clone(),
         made_by: options.node_name.clone(),
-        postgres_version: version.trim().to_owned(),
+        postgres_version: summary.postgres_version,
         began_at,
         ended_at: clock::now(),
-        timeline,
-        start_lsn,
-        end_lsn,
-        segment_size,
-        bytes: disk_usage(&data)?,
+        timeline: summary.timeline,
+        start_lsn: summary.start_lsn,
+        end_lsn: summary.end_lsn,
+        segment_size: summary.segment_size,
+        bytes: summary.bytes,
         parts,
     };
     if options.verify {
@@ -104,69 +111,54 @@ async fn copy_and_upload(
     Ok(manifest)
 }
 
-/// Copies the primary with `pg_basebackup`, including the WAL that makes the copy self-contained.
-async fn copy(options: &CreateOptions, dir: &Path, data: &Path) -> Result<(), BackupError> {
+/// Returns the command for one of PostgreSQL's clients, with the options that connect it to the primary.
+fn client_command(options: &CreateOptions, program: &str, dir: &Path) -> Result<Command, BackupError> {
     let passfile = dir.join("passfile");
     let line = format!("*:*:*:{}:{}\n", options.user, options.password.expose());
     write_private(&passfile, &line)?;
     options.programs.account.chown(&passfile)?;
-    let mut command = options.programs.command("pg_basebackup", dir);
+    let mut command = options.programs.command(program, dir);
     command
         .env("PGPASSFILE", &passfile)
-        .arg("--pgdata")
-        .arg(data)
         .args(["--host", &options.host, "--port", &options.port.to_string()])
-        .args(["--username", &options.user, "--no-password"])
-        .args([
-            "--wal-method=stream",
-            "--checkpoint=fast",
-            "--manifest-checksums=SHA256",
-            // The copy is only uploaded. Syncing it would stall the commits on the same disk.
-            "--no-sync",
-        ]);
-    run_program("pg_basebackup", command, STALL_TIMEOUT).await?;
-    reject_external_tablespaces(data)
+        .args(["--username", &options.user, "--no-password"]);
+    Ok(command)
 }
 
-/// Fails if the copy links to a tablespace outside it, whose data the backup would lack.
-fn reject_external_tablespaces(data: &Path) -> Result<(), BackupError> {
-    let dir = data.join("pg_tblspc");
-    for entry in std::fs::read_dir(&dir).map_err(BackupError::file("list", &dir))? {
-        let path = entry.map_err(BackupError::file("list", &dir))?.path();
-        if path.is_symlink() {
-            let target = std::fs::read_link(&path).map_err(BackupError::file("read", &path))?;
-            return Err(BackupError::Other(format!(
-                "the tablespace in {} is outside the data directory, and cannot be backed up: move its tables to \
-                 `pg_default`, and drop it",
-                target.display()
-            )));
-        }
+/// Starts `pg_basebackup`. Its output is a tar archive that includes the WAL which makes the copy self-contained.
+fn start_copy(options: &CreateOptions, dir: &Path) -> Result<(Child, File), BackupError> {
+    let mut command = client_command(options, "pg_basebackup", dir)?;
+    command
+        .args(["--pgdata=-", "--format=tar", "--wal-method=fetch"])
+        .args(["--checkpoint=fast", "--manifest-checksums=CRC32C"]);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut program = command.spawn().map_err(copy_failure)?;
+    let output = program.stdout.take().ok_or_else(|| copy_failure("it has no pipe"))?;
+    Ok((program, output.into_owned_fd().map_err(copy_failure)?.into()))
+}
+
+async fn wait_for_copy(program: Child) -> Result<(), BackupError> {
+    let process = Process::from_child(&program).map_err(copy_failure)?;
+    let ended = process.while_progressing(STALL_TIMEOUT, program.wait_with_output()).await;
+    let ended = ended.map_err(|stalled| DatabaseError::Stalled("pg_basebackup", stalled))?;
+    let ended = ended.map_err(copy_failure)?;
+    if ended.status.success() {
+        return Ok(());
     }
-    Ok(())
-}
-
-/// Runs `pg_verifybackup`, which checks every file, every checksum and the required WAL against PostgreSQL's manifest.
-pub(crate) async fn verify(programs: &Launcher, dir: &Path, data: &Path) -> Result<(), BackupError> {
-    let mut command = programs.command("pg_verifybackup", dir);
-    command.arg("--quiet").arg(data);
-    run_program("pg_verifybackup", command, STALL_TIMEOUT).await?;
-    Ok(())
-}
-
-fn wal_range(data: &Path) -> Result<(u32, Lsn, Lsn), BackupError> {
-    let file = data.join("backup_manifest");
-    let text = std::fs::read(&file).map_err(BackupError::file("read", &file))?;
-    let malformed = |reason: String| BackupError::Damaged {
-        what: file.display().to_string(),
-        reason,
-    };
-    let manifest: PostgresManifest = serde_json::from_slice(&text).map_err(|error| malformed(error.to_string()))?;
-    let lsn = |text: &str| text.parse::<Lsn>().map_err(|error| malformed(error.to_string()));
-    // There are several ranges if the copy was taken from a standby whose primary changed during the copy.
-    match (manifest.ranges.first(), manifest.ranges.last()) {
-        (Some(first), Some(last)) => Ok((last.timeline, lsn(&first.start)?, lsn(&last.end)?)),
-        _ => Err(malformed("it does not name a WAL position".into())),
+    let output = output_tail(&ended.stderr);
+    if output.contains("single tablespace") {
+        return Err(BackupError::other(
+            "the database has a tablespace outside the data directory, which cannot be backed up: move its tables to \
+             `pg_default`, and drop it",
+        ));
     }
+    Err(copy_failure(format!("{}: {output}", ended.status)))
+}
+
+fn copy_failure(output: impl std::fmt::Display) -> BackupError {
+    let program = "pg_basebackup";
+    let output = output.to_string();
+    DatabaseError::Program { program, output }.into()
 }
 
 /// Reserves the ID of a backup. If two backups start in the same second, the later one gets a numeric suffix.
@@ -185,18 +177,6 @@ pub(crate) async fn reserve_id(
     Ok(id)
 }
 
-fn disk_usage(path: &Path) -> Result<u64, BackupError> {
-    let meta = path.symlink_metadata().map_err(BackupError::file("inspect", path))?;
-    if !meta.is_dir() {
-        return Ok(meta.len());
-    }
-    let mut sum = 0;
-    for entry in std::fs::read_dir(path).map_err(BackupError::file("list", path))? {
-        sum += disk_usage(&entry.map_err(BackupError::file("list", path))?.path())?;
-    }
-    Ok(sum)
-}
-
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<(), BackupError> {
     use std::io::Write;
     use std::os::unix::fs::OpenOptionsExt;
@@ -206,19 +186,4 @@ pub(crate) fn write_private(path: &Path, text: &str) -> Result<(), BackupError> 
         options.open(path)?.write_all(text.as_bytes())
     };
     write().map_err(BackupError::file("write", path))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_copy_that_links_to_a_tablespace_is_rejected() {
-        let data = tempfile::tempdir().unwrap();
-        std::fs::create_dir(data.path().join("pg_tblspc")).unwrap();
-        reject_external_tablespaces(data.path()).unwrap();
-        std::os::unix::fs::symlink("/srv/fast", data.path().join("pg_tblspc/16384")).unwrap();
-        let error = reject_external_tablespaces(data.path()).unwrap_err();
-        assert!(error.to_string().contains("the tablespace in /srv/fast"), "{error}");
-    }
 }

@@ -15,7 +15,7 @@ use conclave_runtime::clock;
 use tokio::time::Instant;
 
 use crate::create::reserve_id;
-use crate::manifest::{EXTERNAL_DATABASE, VERSION};
+use crate::manifest::{Compression, EXTERNAL_DATABASE};
 use crate::state::{ArchiveEnd, archive_end, latest_files};
 use crate::wal::SegmentSize;
 use crate::{BackupError, BackupRepository, Manifest};
@@ -65,7 +65,8 @@ impl FileBackup<'_> {
         let files = latest_files(repository, &system_id).await?;
         let id = reserve_id(repository, &system_id, began_at).await?;
         let manifest = Manifest {
-            version: VERSION,
+            // The backup has no parts, so the previous release can read it.
+            version: Compression::Gzip.manifest_version(),
             id,
             system_id,
             cluster_id: self.identity.cluster_id.clone(),

@@ -14,6 +14,8 @@ mod adoption;
 mod archive;
 mod archive_slot;
 mod archived_database;
+mod backup_slot;
+mod base_stream;
 mod claim;
 mod claim_check;
 mod create;
@@ -57,7 +59,7 @@ pub use claim_check::start_claim_check;
 pub use create::{CreateOptions, create};
 pub use error::BackupError;
 pub use file_backup::FileBackup;
-pub use manifest::{BackupPart, Manifest, UnusableReason, Verified};
+pub use manifest::{BackupPart, Compression, Manifest, UnusableReason, Verified};
 pub use repository::{BackupRepository, RepositoryContents};
 pub use restore::{
     ProgressFn, RecoveredServer, RestoreOptions, RestoreProgress, RestoreSource, RestoredDatabase, check_space, clear,

@@ -1,14 +1,40 @@
 //! The backup manifest. It is written last, so a backup without a manifest is incomplete.
 
+use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::database::Lsn;
+use conclave_types::Feature;
 use serde::{Deserialize, Serialize};
 
 use crate::wal::{Segment, SegmentSize};
 
 /// The latest version of the manifest format.
-pub(crate) const VERSION: u32 = 2;
+pub(crate) const VERSION: u32 = 3;
 /// The PostgreSQL version in the manifest of a backup that has only files and keys.
 pub(crate) const EXTERNAL_DATABASE: &str = "external";
+
+/// The compression of a base backup. The manifest's version implies it, so that earlier releases reject zstd clearly.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Compression {
+    Gzip,
+    Zstd,
+}
+
+impl Compression {
+    /// Returns the best compression that every release which may still run in the cluster can read.
+    pub fn for_cluster(state: &ClusterState) -> Self {
+        match state.supports(Feature::ZstdBackups) {
+            true => Self::Zstd,
+            false => Self::Gzip,
+        }
+    }
+
+    pub(crate) fn manifest_version(self) -> u32 {
+        match self {
+            Self::Gzip => 2,
+            Self::Zstd => 3,
+        }
+    }
+}
 
 /// Description of a complete base backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +67,7 @@ pub struct Manifest {
     pub segment_size: SegmentSize,
     /// Size of the data directory.
     pub bytes: u64,
-    /// The parts of a gzipped tar archive of the data directory.
+    /// The parts of a compressed tar archive of the data directory.
     pub parts: Vec<BackupPart>,
 }
 
@@ -86,6 +112,13 @@ impl Manifest {
         serde_json::from_slice(text).map_err(damaged)
     }
 
+    pub(crate) fn compression(&self) -> Compression {
+        match self.version >= Compression::Zstd.manifest_version() {
+            true => Compression::Zstd,
+            false => Compression::Gzip,
+        }
+    }
+
     /// Returns the segment in which recovery starts.
     pub fn first_segment(&self) -> Segment {
         Segment::containing(self.timeline, self.start_lsn, self.segment_size)
@@ -111,23 +144,6 @@ impl Manifest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verified {
     pub at: jiff::Timestamp,
-}
-
-/// The fields of PostgreSQL's `backup_manifest` that this crate uses.
-#[derive(Debug, Deserialize)]
-pub(crate) struct PostgresManifest {
-    #[serde(rename = "WAL-Ranges")]
-    pub(crate) ranges: Vec<WalRange>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct WalRange {
-    pub(crate) timeline: u32,
-    #[serde(rename = "Start-LSN")]
-    pub(crate) start: String,
-    #[serde(rename = "End-LSN")]
-    pub(crate) end: String,
 }
 
 /// Serializes an LSN in PostgreSQL's text format, to keep manifests human-readable.

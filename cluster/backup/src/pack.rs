@@ -1,39 +1,54 @@
-//! Packs a data directory into a gzipped tar archive that is split into parts, and unpacks it. A part is small enough
-//! to be held in memory, so its upload can be retried.
+//! Stores the tar archive of a data directory as compressed parts, and unpacks it. A part is small enough to be held in
+//! memory, so its upload can be retried.
 
-use std::io::{self, Read, Write};
+use std::fs::File;
+use std::io::{self, BufReader, Read, Write};
 use std::path::Path;
+use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_runtime::run_blocking;
-use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use sha2::{Digest, Sha256};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
-use crate::manifest::{BackupPart, Manifest};
+use crate::base_stream::{self, BaseSummary};
+use crate::manifest::{BackupPart, Compression, Manifest};
 use crate::{BackupError, BackupRepository, ProgressFn, RestoreProgress};
 
-/// The size of a part. A failed upload repeats at most this much.
-const PART_BYTES: usize = 8 << 20;
+/// The largest part. A failed upload repeats at most this much.
+const MAX_PART_BYTES: usize = 8 << 20;
+/// The size of the first part, which the slowest supported target takes in about a minute.
+const MIN_PART_BYTES: usize = 512 << 10;
+/// The copy pauses while a part is uploaded, and TCP ends a connection that takes no data for two minutes.
+const PART_UPLOAD_TIME: Duration = Duration::from_secs(20);
 /// Number of parts queued between packing and transfer. Each is held in memory.
 const PART_QUEUE_CAPACITY: usize = 1;
+const READ_BUFFER_BYTES: usize = 256 << 10;
+const ZSTD_LEVEL: i32 = 1;
 
 pub(crate) fn sha256(content: &[u8]) -> String {
     hex::encode(Sha256::digest(content))
 }
 
-/// Packs a directory and uploads it to the repository. Returns the uploaded parts.
+/// Uploads the output of `pg_basebackup`. Returns the parts, and the result of checking their content.
 pub(crate) async fn upload(
     repository: &BackupRepository,
     system_id: &str,
     id: &str,
-    dir: &Path,
-) -> Result<Vec<BackupPart>, BackupError> {
+    tar: File,
+    compression: Compression,
+) -> Result<(Vec<BackupPart>, io::Result<BaseSummary>), BackupError> {
     let (sender, mut receiver) = mpsc::channel::<Bytes>(PART_QUEUE_CAPACITY);
-    let from = dir.to_owned();
-    let packing = run_blocking(move || pack(&from, sender));
+    let part_bytes = watch::Sender::new(MIN_PART_BYTES);
+    let writer = PartWriter {
+        sender,
+        part_bytes: part_bytes.subscribe(),
+        buffer: Vec::new(),
+    };
+    let packing = run_blocking(move || pack(tar, writer, compression));
     // If the upload fails, the receiver is dropped, which stops the packing.
     let sending = async move {
         let mut parts = Vec::new();
@@ -43,15 +58,20 @@ pub(crate) async fn upload(
                 bytes: content.len() as u64,
                 sha256: sha256(&content),
             };
+            let started = Instant::now();
             repository.put_part(system_id, id, &part.name, content).await?;
+            part_bytes.send_replace(next_part_bytes(part.bytes, started.elapsed()));
             parts.push(part);
         }
         Ok::<_, BackupError>(parts)
     };
-    let (packed, sent) = tokio::join!(packing, sending);
-    let parts = sent?;
-    packed.map_err(BackupError::file("pack", dir))?;
-    Ok(parts)
+    let (checked, sent) = tokio::join!(packing, sending);
+    Ok((sent?, checked))
+}
+
+fn next_part_bytes(uploaded: u64, elapsed: Duration) -> usize {
+    let fitting = u128::from(uploaded) * PART_UPLOAD_TIME.as_millis() / elapsed.as_millis().max(1);
+    usize::try_from(fitting).map_or(MAX_PART_BYTES, |bytes| bytes.clamp(MIN_PART_BYTES, MAX_PART_BYTES))
 }
 
 /// Downloads a backup's parts in order, and verifies each checksum before passing the part on.
@@ -97,36 +117,63 @@ pub(crate) async fn download(
 ) -> Result<(), BackupError> {
     let (sender, receiver) = mpsc::channel(PART_QUEUE_CAPACITY);
     let to = dir.to_owned();
-    let unpacking = run_blocking(move || unpack(receiver, &to));
+    let compression = manifest.compression();
+    let unpacking = run_blocking(move || unpack(receiver, compression, &to));
     let (unpacked, fetched) = tokio::join!(unpacking, fetch(repository, manifest, Some(sender), report));
     fetched?;
     unpacked.map_err(BackupError::file("unpack", dir))
 }
 
-fn pack(dir: &Path, sender: mpsc::Sender<Bytes>) -> io::Result<()> {
-    let writer = PartWriter {
-        sender,
-        buffer: Vec::new(),
+fn pack(tar: File, writer: PartWriter, compression: Compression) -> io::Result<BaseSummary> {
+    let check_into = |copy: &mut dyn Write| {
+        let tee = Tee { source: tar, copy };
+        base_stream::check(BufReader::with_capacity(READ_BUFFER_BYTES, tee))
     };
-    let mut tar = tar::Builder::new(GzEncoder::new(writer, Compression::fast()));
-    tar.follow_symlinks(false);
-    tar.append_dir_all("", dir)?;
-    let mut writer = tar.into_inner()?.finish()?;
-    writer.send_part()
+    let (summary, mut writer) = match compression {
+        Compression::Gzip => {
+            let mut encoder = GzEncoder::new(writer, flate2::Compression::fast());
+            (check_into(&mut encoder)?, encoder.finish()?)
+        }
+        Compression::Zstd => {
+            let mut encoder = zstd::Encoder::new(writer, ZSTD_LEVEL)?;
+            (check_into(&mut encoder)?, encoder.finish()?)
+        }
+    };
+    writer.send_part()?;
+    Ok(summary)
 }
 
-fn unpack(receiver: mpsc::Receiver<Bytes>, dir: &Path) -> io::Result<()> {
+fn unpack(receiver: mpsc::Receiver<Bytes>, compression: Compression, dir: &Path) -> io::Result<()> {
     let reader = PartReader {
         receiver,
         buffer: Bytes::new(),
     };
-    let mut archive = tar::Archive::new(GzDecoder::new(reader));
+    let tar: Box<dyn Read> = match compression {
+        Compression::Gzip => Box::new(GzDecoder::new(reader)),
+        Compression::Zstd => Box::new(zstd::Decoder::new(reader)?),
+    };
+    let mut archive = tar::Archive::new(tar);
     archive.set_preserve_permissions(true);
     archive.unpack(dir)
 }
 
+/// Writes a copy of everything that is read.
+struct Tee<'a> {
+    source: File,
+    copy: &'a mut dyn Write,
+}
+
+impl Read for Tee<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(into)?;
+        self.copy.write_all(&into[..count])?;
+        Ok(count)
+    }
+}
+
 struct PartWriter {
     sender: mpsc::Sender<Bytes>,
+    part_bytes: watch::Receiver<usize>,
     buffer: Vec<u8>,
 }
 
@@ -143,9 +190,10 @@ impl PartWriter {
 
 impl Write for PartWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(PART_BYTES - self.buffer.len());
+        let part_bytes = *self.part_bytes.borrow();
+        let taken = bytes.len().min(part_bytes.saturating_sub(self.buffer.len()).max(1));
         self.buffer.extend_from_slice(&bytes[..taken]);
-        if self.buffer.len() == PART_BYTES {
+        if self.buffer.len() >= part_bytes {
             self.send_part()?;
         }
         Ok(taken)
@@ -169,5 +217,18 @@ impl Read for PartReader {
         let taken = self.buffer.split_to(self.buffer.len().min(into.len()));
         into[..taken.len()].copy_from_slice(&taken);
         Ok(taken.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_target_gets_smaller_parts() {
+        let after = |bytes: usize, seconds| next_part_bytes(bytes as u64, Duration::from_secs(seconds));
+        assert_eq!(after(MIN_PART_BYTES, 0), MAX_PART_BYTES);
+        assert_eq!(after(MAX_PART_BYTES, 80), MAX_PART_BYTES / 4);
+        assert_eq!(after(MIN_PART_BYTES, 64), MIN_PART_BYTES);
     }
 }

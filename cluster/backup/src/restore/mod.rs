@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use conclave_cluster_state::database::Lsn;
-use conclave_postgres::Launcher;
+use conclave_postgres::{Launcher, run_program};
 use conclave_runtime::account::Account;
 
-use crate::create::verify;
+use crate::create::STALL_TIMEOUT;
 use crate::plan::Target;
 use crate::{BackupError, pack};
 pub use server::RecoveredServer;
@@ -108,7 +108,9 @@ async fn recover_to(
     check_space(work, needed, "restoring the database")?;
     pack::download(&source.repository, &source.manifest, &data, &*options.report).await?;
     chown_recursive(&options.programs.account, work)?;
-    verify(&options.programs, work, &data).await?;
+    let mut verify = options.programs.command("pg_verifybackup", work);
+    verify.arg("--quiet").arg(&data);
+    run_program("pg_verifybackup", verify, STALL_TIMEOUT).await?;
     RecoveredServer::start(target, source, options, data).await
 }
 

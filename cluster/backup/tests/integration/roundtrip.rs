@@ -9,7 +9,7 @@ use bytes::Bytes;
 use conclave_backup::plan::Target;
 use conclave_backup::wal::{Segment, SegmentSize};
 use conclave_backup::{
-    BackupError, BackupRepository, CreateOptions, Manifest, RestoreOptions, RestoreSource, UnusableReason, create,
+    BackupError, BackupRepository, Compression, CreateOptions, Manifest, RestoreOptions, RestoreSource, UnusableReason, create,
     prune, recover,
 };
 use conclave_cluster_state::database::Lsn;
@@ -91,7 +91,8 @@ pub(crate) fn create_options(postgres: &TestPostgres, dir: &Path) -> CreateOptio
         port: postgres.port,
         user: TestPostgres::USER.into(),
         password: TestPostgres::PASSWORD.into(),
-        spool: dir.join("spool"),
+        work_dir: dir.join("work"),
+        compression: Compression::Zstd,
         cluster_id: "test".into(),
         owner: "test".into(),
         node_name: "node1".into(),
@@ -189,9 +190,11 @@ async fn round_trip_with(section: &BackupSection, size: SegmentSize) {
         .await
         .unwrap();
     insert_row(&client, 1).await;
-    let manifest = create(&repository, &create_options(&postgres, dir.path()))
-        .await
-        .unwrap();
+    let before_finalization = CreateOptions {
+        compression: Compression::Gzip,
+        ..create_options(&postgres, dir.path())
+    };
+    let manifest = create(&repository, &before_finalization).await.unwrap();
     let (second, at_second) = insert_row(&client, 2).await;
     insert_row(&client, 3).await;
     archive(&client, &repository, &postgres, &manifest.system_id, 0).await;
@@ -266,7 +269,7 @@ async fn round_trip_with(section: &BackupSection, size: SegmentSize) {
         rows_at(&repository, &newer, Target::Latest, dir.path()).await.unwrap(),
         [1, 2, 3, 4, 5]
     );
-    assert!(!dir.path().join("spool").exists(), "the copy is removed");
+    assert!(!dir.path().join("work").exists(), "the password file is removed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -348,7 +351,6 @@ async fn incomplete_or_damaged_backup_is_rejected() {
     assert_backup_fails_with_external_tablespace(&postgres, &repository, dir.path()).await;
 }
 
-/// `pg_basebackup` copies a tablespace to its original path, which is already in use on the primary's machine.
 async fn assert_backup_fails_with_external_tablespace(
     postgres: &TestPostgres,
     repository: &BackupRepository,
@@ -363,8 +365,7 @@ async fn assert_backup_fails_with_external_tablespace(
 
     let error = create(repository, &create_options(postgres, dir)).await.unwrap_err();
     let message = error.to_string();
-    assert!(message.starts_with("pg_basebackup failed"), "{message}");
-    assert!(message.contains("/tablespace\" exists but is not empty"), "{message}");
+    assert!(message.contains("a tablespace outside the data directory"), "{message}");
 }
 
 /// A second cluster has read-only access until it takes over the repository. A newer version's backup is listed as

@@ -138,7 +138,7 @@ async fn a_new_machine_restores_everything_after_all_nodes_are_lost() {
         &test,
         2,
         &["backup", "create"],
-        &data_dir(2).join("postgres/backup/data"),
+        &data_dir(2).join("postgres/backup/passfile"),
     )
     .await;
     let created = run(&test, 2, &["backup", "create"]);

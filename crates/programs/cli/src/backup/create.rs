@@ -1,6 +1,5 @@
 //! `conclave backup create`.
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
@@ -24,7 +23,7 @@ const ERROR_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[expect(clippy::disallowed_methods, reason = "a backup without files needs no check of them")]
-pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool: Option<PathBuf>) -> Result<()> {
+pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool) -> Result<()> {
     let config = node.load()?;
     let target = configured_target(&config)?;
     let mut local = LocalCluster::running(node).await?;
@@ -44,12 +43,8 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool, spool:
     let manifest = if config.external_database.is_some() {
         back_up_files(node, &config, &local, &repository).await?
     } else {
-        let mut options = conclave_node::backup_options(&config, &local.identity, local.incarnation.clone())?;
+        let mut options = conclave_node::backup_options(&config, &local.identity, &fetch_state(node).await?)?;
         options.verify = verify;
-        if let Some(spool) = spool {
-            // The spool is emptied, which must not happen to the operator's own directory.
-            options.spool = spool.join("conclave-backup");
-        }
         conclave_backup::create(&repository, &options).await?
     };
     let cluster = FilesClient::new(&local.identity, &config.node.address.to_string(), config.ports.files)?;

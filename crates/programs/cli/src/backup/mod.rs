@@ -16,7 +16,6 @@ mod restore;
 mod target;
 mod verify;
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -55,9 +54,6 @@ pub(crate) enum BackupCommand {
         /// Do not read the stored backup back to verify it.
         #[arg(long)]
         no_verify: bool,
-        /// Directory for the temporary copy, which is as large as the database [default: below `data_dir`].
-        #[arg(long)]
-        spool: Option<PathBuf>,
     },
     /// List the backups, the archived WAL and the time range of each timeline.
     List(NodeArgs),
@@ -110,8 +106,7 @@ pub(crate) async fn run(command: BackupCommand) -> Result<ExitCode> {
             node,
             keep,
             no_verify,
-            spool,
-        } => create::run(&node, keep, !no_verify, spool).await?,
+        } => create::run(&node, keep, !no_verify).await?,
         BackupCommand::Configure(command) => configure::run(*command).await?,
         BackupCommand::List(node) => list::run(&node).await?,
         BackupCommand::Prune(command) => prune::run(command).await?,

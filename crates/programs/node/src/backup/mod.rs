@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use conclave_backup::{
-    Archive, ArchiveOptions, ArchivedDatabase, BackupError, BackupTarget, CheckedTarget, CreateOptions, Manifest,
+    Archive, ArchiveOptions, ArchivedDatabase, BackupError, BackupTarget, CheckedTarget, Compression, CreateOptions, Manifest,
     OwnerNameFn, Schedule, ShutdownFlush,
 };
+use conclave_cluster_state::ClusterState;
 use conclave_config::{BackupSection, NodeConfig};
 use conclave_consensus::{Consensus, cluster_incarnation};
 use conclave_filesync::FileSync;
@@ -35,15 +36,14 @@ pub(crate) fn max_segment_age(config: &NodeConfig) -> Option<Duration> {
     Some(Duration::from_secs(backup.segment_seconds).max(IDLE_SEGMENT_AGE))
 }
 
-/// Returns the options for a verified base backup through this node. `owner` is the cluster's owner name in the
-/// repository.
+/// Returns the options for a verified base backup through this node.
 ///
 /// # Errors
 /// Fails if PostgreSQL or its account is missing.
 pub fn backup_options(
     config: &NodeConfig,
     identity: &NodeIdentity,
-    owner: String,
+    state: &ClusterState,
 ) -> Result<CreateOptions, BackupError> {
     let bin = conclave_postgres::programs_dir(&config.data_dir, config.postgres_bin_dir.as_deref());
     let programs = Launcher {
@@ -56,9 +56,10 @@ pub fn backup_options(
         port: config.ports.database_proxy,
         user: REPLICATION_USER.into(),
         password: conclave_postgres::replication_password(identity).into(),
-        spool: config.data_dir.join("postgres/backup"),
+        work_dir: config.data_dir.join("postgres/backup"),
+        compression: Compression::for_cluster(state),
         cluster_id: identity.cluster_id.clone(),
-        owner,
+        owner: cluster_incarnation(state),
         node_name: config.node.name.clone(),
         verify: true,
     })
@@ -197,8 +198,11 @@ fn archive_options(parts: &BackupParts, config: &NodeConfig, section: &BackupSec
     let create_options = {
         let config = config.clone();
         let identity = parts.identity.clone();
-        let owner = Arc::clone(&owner);
-        move || backup_options(&config, &identity, owner())
+        let states = parts.consensus.state();
+        move || {
+            let state = states.borrow().clone();
+            backup_options(&config, &identity, &state)
+        }
     };
     let verify = {
         let config = config.clone();
