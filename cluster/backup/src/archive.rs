@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use crate::monitor::{BackupStatus, Monitor};
 use crate::state::{StateArchiver, StateStatus, TargetChunks};
 use crate::{
-    ArchivedDatabase, BackupError, BackupRepository, BackupTarget, CheckedTarget, CreateOptions, Schedule,
+    ArchivedDatabase, BackupError, BackupRepository, BackupTarget, CheckedTarget, CreateOptions, RetentionPolicy, Schedule,
     ShutdownFlush, scheduler, wal_archiver,
 };
 
@@ -45,8 +45,8 @@ pub struct ArchiveOptions {
     pub interval: Duration,
     /// Schedule for automatic backups.
     pub schedule: Option<Schedule>,
-    /// The number of backups that remain after an automatic one, or `None` while the nodes disagree about retention.
-    pub keep: Live<Option<usize>>,
+    /// The backups that remain after an automatic one, or `None` while the nodes disagree about retention.
+    pub keep: Live<Option<RetentionPolicy>>,
     /// Schedule for automatic trial restores.
     pub verify_schedule: Option<Schedule>,
     /// Returns the settings of an automatic backup.

@@ -35,6 +35,7 @@ mod renewal;
 mod repository;
 mod restore;
 mod retention;
+mod retention_policy;
 mod schedule;
 mod scheduler;
 mod scratch;
@@ -66,6 +67,7 @@ pub use restore::{
     recover,
 };
 pub use retention::{Pruned, prune, remove_all_backups};
+pub use retention_policy::RetentionPolicy;
 pub use schedule::Schedule;
 pub use scratch::ScratchDirectory;
 pub use shutdown_flush::ShutdownFlush;

@@ -34,6 +34,8 @@ impl std::fmt::Display for Target {
 pub struct Inventory {
     /// Complete backups by ID. An ID comes from a clock, so only [`Self::oldest_first`] gives their order.
     pub backups: BTreeMap<String, Manifest>,
+    /// The IDs of the backups that are kept without the WAL and the files that followed them.
+    pub long_term: BTreeSet<String>,
     /// The archived segments.
     pub segments: BTreeSet<Segment>,
     /// The histories of all timelines that have one.
@@ -55,6 +57,8 @@ pub struct RestorePlan {
     pub until: Lsn,
     /// The segment that is missing at `until`, if the archive continues after it.
     pub gap: Option<Segment>,
+    /// Whether the restore ends with its long-term backup.
+    pub is_long_term: bool,
     /// The highest timeline ID ever used.
     pub last_timeline: u32,
 }
@@ -187,6 +191,9 @@ impl Inventory {
             timeline.is_none_or(|timeline| self.history(timeline).contains(backup.timeline, backup.end_lsn))
         };
         let fail = |reason: String| Err(BackupError::Other(reason));
+        // Another timeline may descend from such a backup, because it was restored before.
+        let is_long_term =
+            target == Target::Latest && timeline.is_none() && backup.is_some_and(|id| self.long_term.contains(id));
         let backup = match backup {
             Some(id) => {
                 let Some(backup) = self.backups.get(id) else {
@@ -217,6 +224,7 @@ impl Inventory {
                 }
             },
         };
+        let timeline = timeline.or(is_long_term.then_some(backup.timeline));
         let history = timeline.map_or_else(
             || self.timeline_for_target(backup, target),
             |timeline| self.history(timeline),
@@ -226,7 +234,15 @@ impl Inventory {
         let run = history.last_contiguous(&self.segments, first);
         let until = self.restorable_until(backup, &history);
         // WAL after a gap is unusable. Only recovery can tell whether a time is before the gap.
-        let has_gap = history.last_of(&self.segments).is_some_and(|last| last.end() > until);
+        let has_gap = !is_long_term && history.last_of(&self.segments).is_some_and(|last| last.end() > until);
+        let is_pruned = self.long_term.contains(&backup.id) && until <= backup.last_segment().end();
+        if is_pruned && matches!(target, Target::Time(_)) {
+            return fail(format!(
+                "only long-term backups remain from around {target}. The nearest earlier one is from {:.0}: to restore \
+                 it, use `--backup {}` instead of --to-time",
+                backup.ended_at, backup.id
+            ));
+        }
         let is_missing = match target {
             Target::Latest => has_gap,
             Target::Time(_) => false,
@@ -252,6 +268,7 @@ impl Inventory {
             }),
             until,
             gap: has_gap.then_some(first_missing),
+            is_long_term,
             last_timeline: self.highest_used_timeline(),
         })
     }
@@ -477,6 +494,28 @@ pub(crate) mod tests {
             0,
             "no WAL is pruned if no backup is retained"
         );
+    }
+
+    #[test]
+    fn a_long_term_backup_restores_its_own_time_and_no_other() {
+        let mut inventory = inventory();
+        inventory.backups.remove("b");
+        inventory.segments = segments(&[(1, 2..3), (3, 8..11)]);
+        assert!(inventory.plan(Target::Latest, Some("a"), None).is_err(), "this WAL is lost");
+
+        inventory.long_term.insert("a".into());
+        let plan = inventory.plan(Target::Latest, Some("a"), None).unwrap();
+        assert_eq!((plan.timeline, plan.until, plan.gap), (1, lsn(3, 0), None));
+        let between = inventory.plan(Target::Time(at(200)), None, None).unwrap_err();
+        assert!(between.to_string().contains("`--backup a`"), "{between}");
+        assert_eq!(inventory.plan(Target::Latest, None, None).unwrap().backup, "c");
+
+        // A restore of that backup has begun timeline 4, which has no backup yet.
+        let text = format!("1\t{}\trestored\n", lsn(3, 0));
+        inventory.histories.insert(4, History::parse(4, &text));
+        inventory.segments.extend(segments(&[(4, 3..5)]));
+        let plan = inventory.plan(Target::Latest, None, None).unwrap();
+        assert_eq!((plan.backup.as_str(), plan.timeline, plan.until), ("a", 4, lsn(5, 0)));
     }
 
     #[test]

@@ -66,6 +66,7 @@ impl Coverage<'_> {
             return point.lsn <= self.contiguous_until(newest);
         }
         // The WAL before the newest backup is not listed. Pruning removes it only after the backups that need it.
+        backups.retain(|backup| !self.inventory.long_term.contains(&backup.id));
         backups.iter().any(|backup| backup.ended_at <= point.time)
     }
 }

@@ -7,6 +7,7 @@
 //! SYSTEM_ID/base/ID/data.0000 …     the parts of the backup
 //! SYSTEM_ID/base/ID/manifest.json   marks the backup as complete
 //! SYSTEM_ID/base/ID/verified.json   marks the backup as verified
+//! SYSTEM_ID/base/ID/long-term.json  marks the backup as kept without the changes that followed it
 //! SYSTEM_ID/wal/SEGMENT.gz          a WAL segment of 16 MiB
 //! SYSTEM_ID/wal/SEGMENT.1MiB.gz     a WAL segment of 1 MiB
 //! SYSTEM_ID/wal/TIMELINE.history
@@ -38,6 +39,8 @@ use crate::storage::{Object, Storage};
 use crate::target::TARGET_FILE;
 use crate::wal::{History, Segment, history_name, parse_history_name};
 use crate::{BackupError, TimelineRange};
+
+const LONG_TERM_MARKER: &str = "long-term.json";
 
 /// An open backup repository, which [`crate::BackupTarget`] returns. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -376,6 +379,8 @@ impl BackupRepository {
                     Ok(manifest) => drop(contents.inventory.backups.insert(id.to_owned(), manifest)),
                     Err(unusable) => drop(contents.unusable.insert(id.to_owned(), unusable)),
                 }
+            } else if file == LONG_TERM_MARKER {
+                contents.inventory.long_term.insert(id.to_owned());
             } else if file == "verified.json"
                 && let Some(text) = self.get_if_intact(&object).await?
                 && let Ok(verified) = serde_json::from_slice(&text)
@@ -500,6 +505,11 @@ impl BackupRepository {
     pub async fn clear_verified(&self, manifest: &Manifest) -> Result<(), BackupError> {
         let name = format!("{}/base/{}/verified.json", manifest.system_id, manifest.id);
         self.remove(&name).await
+    }
+
+    pub(crate) async fn set_long_term(&self, system_id: &str, id: &str) -> Result<(), BackupError> {
+        let name = format!("{system_id}/base/{id}/{LONG_TERM_MARKER}");
+        self.put_if_absent(&name, Bytes::from_static(b"{}")).await.map(drop)
     }
 
     /// Removes a backup. The manifest is removed first, so that a partly removed backup does not look complete.

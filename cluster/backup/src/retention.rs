@@ -1,12 +1,14 @@
 //! Retention: removes old backups and the WAL and timelines that only they need.
 
-use jiff::SignedDuration;
+use std::collections::BTreeSet;
+
+use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 
 use crate::repository::history_object;
 use crate::schedule::is_in_future;
 use crate::wal::Segment;
-use crate::{BackupError, BackupRepository, RepositoryContents, UnusableReason};
+use crate::{BackupError, BackupRepository, RepositoryContents, RetentionPolicy, UnusableReason};
 
 /// An incomplete backup is abandoned when it has received no part for this long.
 const ABANDONED_AFTER: SignedDuration = SignedDuration::from_hours(6);
@@ -22,21 +24,22 @@ pub struct Pruned {
     pub segments: usize,
 }
 
-/// Keeps the newest `keep` backups and the WAL from the oldest of them on, and removes the rest. Incomplete backups
-/// that started after the newest complete one are kept while they may be in progress. `owner` is the calling
-/// cluster's owner name.
+/// Keeps the newest backups with the WAL from the oldest of them on, and the long-term backups. Incomplete backups that
+/// started after the newest complete one are kept while they may be in progress. `owner` is the calling cluster's
+/// owner name.
 ///
 /// # Errors
-/// Fails if `keep` is zero, another cluster owns the repository, a backup was created by a newer version, or the object
+/// Fails if nothing would be kept, another cluster owns the repository, a backup is from a newer version, or the object
 /// store returns an error. The remaining backups are usable after a failure, because a backup is removed before its
 /// WAL.
-#[tracing::instrument(name = "prune_backups", skip_all, fields(system_id = system_id, keep = keep))]
+#[tracing::instrument(name = "prune_backups", skip_all, fields(system_id = system_id, keep = policy.newest))]
 pub async fn prune(
     repository: &BackupRepository,
     system_id: &str,
     owner: &str,
-    keep: usize,
+    policy: RetentionPolicy,
 ) -> Result<Pruned, BackupError> {
+    let keep = policy.newest;
     if keep == 0 {
         return Err(BackupError::Other("at least one backup must be kept".into()));
     }
@@ -58,12 +61,19 @@ pub async fn prune(
             incomplete.push(id.clone());
         }
     }
-    let (mut backups, segments) = contents.inventory.expired(keep);
+    let (mut backups, mut segments) = contents.inventory.expired(keep);
     // A damaged backup stays for as long as an intact one of its age would.
     let oldest_kept = contents.inventory.backups.keys().find(|id| !backups.contains(id));
     let is_full = contents.inventory.backups.len() >= keep;
     let is_expired = |id: &&String| is_full && oldest_kept.is_some_and(|oldest| *id < oldest);
     backups.extend(contents.unusable.keys().filter(is_expired).cloned());
+    let chosen = choose_long_term(&contents, policy, now);
+    let long_term: Vec<String> = backups.extract_if(.., |id| chosen.contains(&*id)).collect();
+    // With its own segments, the archive has no gap after a restore of a long-term backup.
+    for backup in long_term.iter().filter_map(|id| contents.inventory.backups.get(id)) {
+        let numbers = backup.first_segment().number..=backup.last_segment().number;
+        segments.retain(|segment| segment.timeline != backup.timeline || !numbers.contains(&segment.number));
+    }
     for id in backups.iter().chain(&incomplete) {
         repository.remove_backup(system_id, id).await?;
     }
@@ -72,6 +82,10 @@ pub async fn prune(
     ordered.sort_unstable();
     for segment in &ordered {
         repository.remove_segment(system_id, *segment).await?;
+    }
+    // This is the only write, so it follows the removals that make room for it.
+    for id in long_term.iter().filter(|id| !contents.inventory.long_term.contains(*id)) {
+        repository.set_long_term(system_id, id).await?;
     }
     let kept = contents
         .inventory
@@ -89,6 +103,16 @@ pub async fn prune(
         incomplete,
         segments: ordered.len(),
     })
+}
+
+/// An unreadable backup stays for as long as an intact one would, because it may only be in cold storage. It does not
+/// take the place of an intact one.
+fn choose_long_term(contents: &RepositoryContents, policy: RetentionPolicy, now: Timestamp) -> BTreeSet<&String> {
+    let mut ids: BTreeSet<&String> = contents.inventory.backups.keys().collect();
+    let mut chosen = policy.long_term(&ids, now);
+    ids.extend(contents.unusable.keys());
+    chosen.extend(policy.long_term(&ids, now));
+    chosen
 }
 
 /// Removes every base backup, for a repository that has no space for a second one.

@@ -106,6 +106,7 @@ mod tests {
                 (4, range(500, 600)),
             ]
             .into(),
+            ..Inventory::default()
         }
     }
 

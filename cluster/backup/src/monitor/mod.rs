@@ -21,7 +21,7 @@ use crate::recovery_point::Coverage;
 use crate::repository::history_object;
 use crate::schedule::{is_in_future, max_backup_age};
 use crate::segment_closer::{MAX_MARKER_INTERVAL, Markers};
-use crate::state::StateStatus;
+use crate::state::{KeptBackups, StateStatus};
 use crate::target_check::CheckedTarget;
 use crate::wal::History;
 use crate::{ArchiveOptions, BackupError, BackupRepository, Manifest, RepositoryContents, UnusableReason};
@@ -39,8 +39,8 @@ const LAG_ALLOWANCE: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BackupStatus {
     pub(crate) details: BackupDetails,
-    /// The oldest backup, if every backup in the repository is readable. Nothing before it needs to be kept.
-    pub(crate) oldest: Option<Manifest>,
+    /// The backups whose files must be kept, unless some are of a newer version.
+    pub(crate) kept: Option<KeptBackups>,
     /// The first segments that are missing after the newest backup.
     pub(crate) gap: Option<String>,
     /// Whether archiving works, and the latest listing has found that gap or abandoned writes after the newest backup.
@@ -319,10 +319,10 @@ impl Monitor {
         };
         // The files that a newer version's backup needs are not known.
         let is_newer = |reason: &UnusableReason| matches!(reason, UnusableReason::Newer(_));
-        let oldest = backups.first().filter(|_| !contents.unusable.values().any(is_newer));
+        let kept = KeptBackups::of(&contents.inventory).filter(|_| !contents.unusable.values().any(is_newer));
         BackupStatus {
             details,
-            oldest: oldest.map(|backup| (*backup).clone()),
+            kept,
             gap: None,
             needs_backup: false,
         }

@@ -99,17 +99,18 @@ pub(super) async fn write(
     repository.put_overwrite(&object(system_id, order), content).await
 }
 
-/// Removes the objects before a record, except the newest one.
+/// Removes the objects that were not current at any of the `kept` records, which are sorted. The newest one stays.
 pub(super) async fn prune(
     repository: &BackupRepository,
     system_id: &str,
-    first_kept: &RecordName,
+    kept: &[RecordName],
 ) -> Result<(), BackupError> {
-    let mut names = objects(repository, system_id).await?;
-    let limit = object(system_id, first_kept.order());
-    names.pop();
-    for name in names.iter().filter(|name| **name < limit) {
-        repository.remove(name).await?;
+    let names = objects(repository, system_id).await?;
+    let count_before = |name: &String| kept.partition_point(|record| object(system_id, record.order()) < *name);
+    for (name, successor) in names.iter().zip(names.iter().skip(1)) {
+        if count_before(name) == count_before(successor) {
+            repository.remove(name).await?;
+        }
     }
     Ok(())
 }

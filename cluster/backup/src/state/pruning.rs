@@ -15,17 +15,7 @@ use parking_lot::Mutex;
 use super::chunks::{CONCURRENCY, ChunkName, Visitor, walk};
 use super::keys;
 use super::record::{Change, RecordName};
-use super::selection::{RestorePoint, obsolete};
 use crate::{BackupError, BackupRepository, Manifest};
-
-/// Returns the number of the oldest records that only backups before `oldest` needed.
-pub(super) fn count_obsolete(records: &[RecordName], oldest: &Manifest) -> usize {
-    let end = RestorePoint {
-        lsn: oldest.end_lsn,
-        time: Some(oldest.ended_at),
-    };
-    obsolete(records, oldest.timeline, end)
-}
 
 /// Returns the records up to the first one after a backup.
 pub(super) fn records_until<'a>(records: &'a [RecordName], backup: &Manifest) -> &'a [RecordName] {
@@ -81,8 +71,8 @@ impl Pruner<'_> {
         let count = chunks.len();
         let removals = stream::iter(chunks).map(|name| self.repository.remove_chunk(self.system_id, name));
         removals.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
-        if let Some(first_kept) = kept.first() {
-            keys::prune(self.repository, self.system_id, first_kept).await?;
+        if !kept.is_empty() {
+            keys::prune(self.repository, self.system_id, kept).await?;
         }
         for name in old {
             self.repository.remove(&name.object(self.system_id)).await?;

@@ -11,11 +11,11 @@ use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::chunks::{ChunkName, Visitor, walk};
-use super::keys;
-use super::pruning::{Pruner, count_obsolete};
+use super::pruning::Pruner;
 use super::record::{Change, Position, RecordName};
 use super::sampler::{Sample, keys_differ};
-use crate::{ArchiveOptions, BackupError, BackupRepository, Manifest};
+use super::{KeptBackups, keys};
+use crate::{ArchiveOptions, BackupError, BackupRepository};
 
 /// Number of incremental records between two full records. It bounds the number of requests that a restore needs.
 const RECORDS_PER_FULL: usize = 2000;
@@ -203,22 +203,22 @@ impl Writer {
         Ok(())
     }
 
-    /// Removes the records, keys and chunks that only backups before `oldest` needed.
+    /// Removes the records, keys and chunks that none of the backups needs.
     ///
     /// Only the writer may do this, because it relies on its cached list of the chunks in the repository.
-    pub(super) async fn prune(&mut self, oldest: &Manifest) -> Result<(), BackupError> {
+    pub(super) async fn prune(&mut self, backups: &KeptBackups) -> Result<(), BackupError> {
         let repository = &self.repository;
         let system_id = &self.system_id;
         repository.claim(system_id, &(self.options.owner)()).await?;
         let records = repository.records(system_id).await?;
-        let (old, kept) = records.split_at(count_obsolete(&records, oldest));
+        let (old, kept) = backups.split(&records);
         if old.is_empty() {
             return Ok(());
         }
         let pruner = Pruner { repository, system_id };
-        let unused = pruner.unused_chunks(kept, Vec::new()).await?;
+        let unused = pruner.unused_chunks(&kept, Vec::new()).await?;
         lock(&self.chunks).retain(|name| !unused.contains(name));
-        pruner.remove(unused, old, kept).await
+        pruner.remove(unused, &old, &kept).await
     }
 }
 

@@ -28,6 +28,13 @@ fn temp_dir() -> tempfile::TempDir {
 }
 
 /// Returns the section for the target `backups` in a directory.
+const KEEP_ONE: conclave_backup::RetentionPolicy = conclave_backup::RetentionPolicy {
+    newest: 1,
+    daily: 0,
+    weekly: 0,
+    monthly: 0,
+};
+
 fn directory_section(dir: &Path) -> BackupSection {
     BackupSection::new(dir.join("backups").display().to_string())
 }

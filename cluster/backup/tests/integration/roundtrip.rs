@@ -19,7 +19,7 @@ use conclave_runtime::account::Account;
 use conclave_testkit::{TestPostgres, wait_until};
 use tokio_postgres::{Client, NoTls};
 
-use crate::{adopt, temp_dir, tree, unencrypted_section};
+use crate::{KEEP_ONE, adopt, temp_dir, tree, unencrypted_section};
 
 fn programs() -> Launcher {
     Launcher {
@@ -262,7 +262,7 @@ async fn round_trip_with(section: &BackupSection, size: SegmentSize) {
         .unwrap();
     insert_row(&client, 5).await;
     archive(&client, &repository, &postgres, &manifest.system_id, 0).await;
-    let pruned = prune(&repository, &manifest.system_id, "test", 1).await.unwrap();
+    let pruned = prune(&repository, &manifest.system_id, "test", KEEP_ONE).await.unwrap();
     assert_eq!(pruned.backups, std::slice::from_ref(&manifest.id));
     assert!(pruned.segments > 0, "{pruned:?}");
     assert_eq!(
@@ -385,7 +385,7 @@ async fn repository_is_owned_by_one_cluster() {
     };
     for rejected in [
         create(&repository, &drill).await.map(drop),
-        prune(&repository, system_id, "drill", 1).await.map(drop),
+        prune(&repository, system_id, "drill", KEEP_ONE).await.map(drop),
         repository.claim(system_id, "drill").await,
     ] {
         let rejected = rejected.unwrap_err();
@@ -412,13 +412,13 @@ async fn repository_is_owned_by_one_cluster() {
         UnusableReason::Damaged(_)
     ));
     assert_eq!(contents.incomplete, Vec::<String>::new());
-    let rejected = prune(&repository, system_id, "drill", 1).await.unwrap_err().to_string();
+    let rejected = prune(&repository, system_id, "drill", KEEP_ONE).await.unwrap_err().to_string();
     assert!(
         rejected.contains("20990101T000000Z") && rejected.contains("newer conclave"),
         "{rejected}"
     );
     std::fs::remove_dir_all(base.join("20990101T000000Z")).unwrap();
-    let pruned = prune(&repository, system_id, "drill", 1).await.unwrap();
+    let pruned = prune(&repository, system_id, "drill", KEEP_ONE).await.unwrap();
     assert_eq!(pruned.backups, ["20200101T000000Z"]);
 
     std::fs::remove_file(base.join(&manifest.id).join("data.0000")).unwrap();

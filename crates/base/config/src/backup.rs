@@ -25,9 +25,18 @@ pub struct BackupSection {
     /// A cron expression in UTC, such as `0 3 * * *`, for automatic backups. By default, there are none.
     #[serde(default)]
     pub schedule: Option<String>,
-    /// The number of backups that remain after each automatic one.
+    /// The number of newest backups that remain after each automatic one. Any time since the oldest can be restored.
     #[serde(default = "default_keep")]
     pub keep: usize,
+    /// Also keeps the first backup of this many days, in UTC. Such a long-term backup restores only its own time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_daily: Option<usize>,
+    /// Also keeps the first backup of this many weeks, which begin on Monday.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_weekly: Option<usize>,
+    /// Also keeps the first backup of this many months.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_monthly: Option<usize>,
     /// A cron expression in UTC for automatic trial restores on the primary's node. By default, there are none.
     #[serde(default)]
     pub verify_schedule: Option<String>,
@@ -104,6 +113,9 @@ impl BackupSection {
             passphrase_file: None,
             schedule: None,
             keep: default_keep(),
+            keep_daily: None,
+            keep_weekly: None,
+            keep_monthly: None,
             verify_schedule: None,
         }
     }

@@ -334,6 +334,9 @@ declare_keys! {
         passphrase_file: LIVE => Option::is_some,
         schedule: LIVE.retention(),
         keep: LIVE.retention(),
+        keep_daily: LIVE.retention(),
+        keep_weekly: LIVE.retention(),
+        keep_monthly: LIVE.retention(),
         verify_schedule: LIVE,
     }
     sections: [s3],

@@ -44,7 +44,9 @@ pub(crate) fn disagreement(own: &RetentionValues, others: &[(String, Option<Rete
         let Some(values) = values else {
             return Some(format!("the retention settings of {name} are not known yet"));
         };
-        if let Some(key) = retention_keys().find(|key| own.get(*key) != values.get(*key)) {
+        // The previous release does not report the keys that it lacks.
+        let differs = |key: &&String| own.get(*key).unwrap_or(&Value::Null) != values.get(*key).unwrap_or(&Value::Null);
+        if let Some(key) = retention_keys().find(differs) {
             return Some(format!("{key} has another value on {name}"));
         }
     }
@@ -53,20 +55,31 @@ pub(crate) fn disagreement(own: &RetentionValues, others: &[(String, Option<Rete
 
 /// Returns the keys with which at least one of the nodes would keep less than before.
 pub fn shortened_retention(nodes: &[NodeRetention], before: &ClusterValues, after: &ClusterValues) -> BTreeSet<String> {
-    let limit = |value: &Value| value.as_u64().filter(|limit| *limit > 0).unwrap_or(u64::MAX);
     let mut keys = BTreeSet::new();
     for node in nodes {
         let old_values = effective_retention(node, before);
         for (key, new) in effective_retention(node, after) {
-            let old = &old_values[&key];
-            // Old backups are only removed if there is a schedule.
-            let starts_pruning = old.is_null() && !new.is_null();
-            if starts_pruning || limit(&new) < limit(old) {
+            if keeps_less(&key, &old_values[&key], &new) {
                 keys.insert(key);
             }
         }
     }
     keys
+}
+
+fn keeps_less(key: &str, old: &Value, new: &Value) -> bool {
+    if is_long_term_retention(key) {
+        return new.as_u64().unwrap_or(0) < old.as_u64().unwrap_or(0);
+    }
+    let limit = |value: &Value| value.as_u64().filter(|limit| *limit > 0).unwrap_or(u64::MAX);
+    // Old backups are only removed if there is a schedule.
+    let starts_pruning = old.is_null() && !new.is_null();
+    starts_pruning || limit(new) < limit(old)
+}
+
+/// Returns whether a key counts the backups that are kept in addition to `backup.keep`.
+pub fn is_long_term_retention(key: &str) -> bool {
+    key.starts_with("backup.keep_")
 }
 
 #[cfg(test)]
@@ -97,7 +110,8 @@ mod tests {
         let periods = Key::within("retention").filter(|key| key.scope.is_cluster);
         let mut keys: Vec<_> = periods.map(|key| (key.name.as_str(), json!(1))).collect();
         keys.extend([("backup.keep", json!(1)), ("backup.schedule", json!("0 3 * * *"))]);
-        assert_eq!(keys.len(), retention_keys().count());
+        let limits = retention_keys().filter(|key| !is_long_term_retention(key));
+        assert_eq!(keys.len(), limits.count());
         let none = ClusterValues::new();
         for (key, value) in keys {
             let mistyped = node(&[(key, value.clone())]);
@@ -115,6 +129,22 @@ mod tests {
             let nodes = [mistyped, node(&[])];
             assert!(shortened_retention(&nodes, &none, &cluster).contains(key), "{key}");
             assert!(shortened_retention(&nodes, &cluster, &none).is_empty(), "{key}");
+        }
+    }
+
+    #[test]
+    fn long_term_backups_need_consent_only_for_fewer_and_an_old_node_agrees_with_none() {
+        let nodes = [node(&[])];
+        for key in retention_keys().filter(|key| is_long_term_retention(key)) {
+            let values = |count: Option<u64>| ClusterValues::from_iter(count.map(|count| (key.clone(), json!(count))));
+            let is_shortened = |old, new| shortened_retention(&nodes, &values(old), &values(new)).contains(key);
+            assert!(!is_shortened(None, Some(12)) && !is_shortened(Some(6), Some(12)), "{key}");
+            assert!(is_shortened(Some(12), None) && is_shortened(Some(12), Some(0)), "{key}");
+
+            let mut old_node = node(&[]);
+            old_node.values.remove(key);
+            assert_eq!(compare(&old_node, &values(None)), None);
+            assert!(compare(&old_node, &values(Some(12))).is_some());
         }
     }
 

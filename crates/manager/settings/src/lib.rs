@@ -9,7 +9,7 @@ pub mod sources;
 mod stored;
 mod sync;
 
-pub use agreement::{node_retention, shortened_retention};
+pub use agreement::{is_long_term_retention, node_retention, shortened_retention};
 pub use live::{AgreedRetention, LiveSettings};
 pub use stored::{ClusterSettings, HIDDEN, read_file};
 pub use sync::StartCheck;

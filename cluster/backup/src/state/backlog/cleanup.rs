@@ -6,7 +6,8 @@ use conclave_cluster_state::settings::BACKUP_CLEANUP;
 use super::Backlog;
 use crate::BackupError;
 use crate::retention::reject_newer_backups;
-use crate::state::pruning::{Pruner, count_obsolete, current_files, records_until};
+use crate::state::KeptBackups;
+use crate::state::pruning::{Pruner, current_files, records_until};
 
 impl Backlog {
     pub(super) async fn clean_up_if_requested(&mut self) -> Result<(), BackupError> {
@@ -46,23 +47,22 @@ impl Backlog {
         reject_newer_backups(&contents)?;
         let backups = contents.inventory.oldest_first();
         let records = repository.records(system_id).await?;
-        let obsolete_count = match backups.first() {
-            Some(oldest) => count_obsolete(&records, oldest),
+        let (old, kept) = match KeptBackups::of(&contents.inventory) {
+            Some(backups) => backups.split(&records),
             None if scope == CleanupScope::Everything => {
                 self.context
                     .status
                     .send_modify(|status| status.discarded_until = position);
                 pruner.remove_wal_and_keys(self.timeline, position).await?;
-                records.len()
+                (records, Vec::new())
             }
-            None => 0,
+            None => (Vec::new(), records),
         };
-        let (old, kept) = records.split_at(obsolete_count);
-        let mut needed = kept;
+        let mut needed = kept.as_slice();
         if scope != CleanupScope::Unused {
             needed = backups
                 .last()
-                .map(|newest| records_until(kept, newest))
+                .map(|newest| records_until(&kept, newest))
                 .unwrap_or_default();
             self.queue.send_modify(|queue| queue.merge_all());
         }
@@ -70,7 +70,7 @@ impl Backlog {
         let files = conclave_runtime::compute(move || current_files(&state)).await;
         let unused = pruner.unused_chunks(needed, files.map_err(BackupError::other)?).await?;
         let count = unused.len();
-        pruner.remove(unused, old, kept).await?;
+        pruner.remove(unused, &old, &kept).await?;
         Ok(count)
     }
 }

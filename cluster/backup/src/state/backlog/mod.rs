@@ -11,12 +11,12 @@ use conclave_status::details::WalArchiveDetails;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::StateStatus;
 use super::external::reserve_timeline;
 use super::position_source::PositionSource;
 use super::record::Position;
 use super::sampler::{Queue, Sample};
 use super::writer::Writer;
+use super::{KeptBackups, StateStatus};
 use crate::monitor::BackupStatus;
 use crate::target_check::CheckedTarget;
 use crate::{ArchiveOptions, BackupError};
@@ -53,8 +53,8 @@ pub(super) struct Backlog {
     awaits_archive: bool,
     /// The ID of the newest backup after which a full record was written.
     newest_backup: Option<String>,
-    /// The ID of the oldest backup at the last successful pruning.
-    pruned_for: Option<String>,
+    /// The backups at the last successful pruning.
+    pruned_for: Option<KeptBackups>,
     prune_failed_at: Option<Instant>,
 }
 
@@ -247,9 +247,9 @@ impl Backlog {
         });
     }
 
-    /// Writes a full record after each new base backup, and prunes after the oldest one has been removed.
+    /// Writes a full record after each new base backup, and prunes after old ones have been removed.
     async fn handle_backup_changes(&mut self, writer: &mut Writer) -> Result<(), BackupError> {
-        let BackupStatus { details, oldest, .. } = self.context.backups.borrow().clone();
+        let BackupStatus { details, kept, .. } = self.context.backups.borrow().clone();
         if details.id.is_some() && details.id != self.newest_backup {
             writer.write_full().await?;
             self.newest_backup = details.id;
@@ -258,16 +258,16 @@ impl Backlog {
         let may_retry = self
             .prune_failed_at
             .is_none_or(|at| at.elapsed() >= self.context.options.retry_delay());
-        let Some(oldest) = oldest.filter(|oldest| may_retry && self.pruned_for.as_ref() != Some(&oldest.id)) else {
+        let Some(kept) = kept.filter(|kept| may_retry && self.pruned_for.as_ref() != Some(kept)) else {
             return Ok(());
         };
-        let error = writer.prune(&oldest).await.err().map(|error| error.to_string());
+        let error = writer.prune(&kept).await.err().map(|error| error.to_string());
         match &error {
             Some(error) => {
                 tracing::warn!(error, "failed to remove archived files that no backup needs; retrying");
                 self.prune_failed_at = Some(Instant::now());
             }
-            None => self.pruned_for = Some(oldest.id),
+            None => self.pruned_for = Some(kept),
         }
         self.context
             .status

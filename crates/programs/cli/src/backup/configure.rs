@@ -33,9 +33,18 @@ pub(crate) struct ConfigureCommand {
     /// A cron expression in UTC for trial restores.
     #[arg(long)]
     verify_schedule: Option<String>,
-    /// The number of backups to keep [default: the current number, or 7].
+    /// The number of newest backups to keep [default: the current number, or 7].
     #[arg(long)]
     keep: Option<u64>,
+    /// Also keep the first backup of this many days.
+    #[arg(long)]
+    keep_daily: Option<u64>,
+    /// Also keep the first backup of this many weeks.
+    #[arg(long)]
+    keep_weekly: Option<u64>,
+    /// Also keep the first backup of this many months.
+    #[arg(long)]
+    keep_monthly: Option<u64>,
     /// A file with the passphrase, or `-` for standard input.
     #[arg(long)]
     passphrase_file: Option<String>,
@@ -76,6 +85,9 @@ impl ConfigureCommand {
             ("backup.schedule", json!(schedule)),
             ("backup.verify_schedule", json!(self.verify_schedule)),
             ("backup.keep", json!(self.keep)),
+            ("backup.keep_daily", json!(self.keep_daily)),
+            ("backup.keep_weekly", json!(self.keep_weekly)),
+            ("backup.keep_monthly", json!(self.keep_monthly)),
             ("backup.s3.endpoint", json!(self.s3_endpoint)),
             ("backup.s3.region", json!(self.s3_region)),
             ("backup.s3.ca_file", json!(self.s3_ca_file)),

@@ -12,7 +12,7 @@ use conclave_status::details::ArchiveDetails;
 use serde_json::json;
 
 use super::local_cluster::LocalCluster;
-use super::{configured_target, describe_pruned, manifest_json};
+use super::{configured_target, describe_pruned, manifest_json, retention_policy};
 use crate::cluster::{NodeArgs, fetch_status};
 use crate::state_copy::fetch_state;
 
@@ -65,15 +65,10 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool) -> Res
     }
     let has_keys = has_files && state::has_keys(&repository, &manifest.system_id).await?;
     let pruned = match keep {
-        Some(keep) => Some(
-            conclave_backup::prune(
-                &repository,
-                &manifest.system_id,
-                &local.incarnation,
-                usize::try_from(keep)?,
-            )
-            .await?,
-        ),
+        Some(keep) => {
+            let policy = retention_policy(&config, keep)?;
+            Some(conclave_backup::prune(&repository, &manifest.system_id, &local.incarnation, policy).await?)
+        }
         None => None,
     };
     let mut value = manifest_json(&manifest);

@@ -32,6 +32,7 @@ pub(super) async fn run(node: &NodeArgs) -> Result<()> {
             let verified = contents.verified.get(&manifest.id);
             let (timeline, until) = contents.inventory.wal_coverage(manifest);
             value["verified"] = json!(verified.is_some());
+            value["long_term"] = json!(contents.inventory.long_term.contains(&manifest.id));
             value["verified_at"] = json!(verified.map(|verified| verified.at));
             value["restorable_until"] = json!({"timeline": timeline, "lsn": until.to_string()});
             value
@@ -89,6 +90,9 @@ fn describe(system_id: &str, contents: &RepositoryContents, lines: &mut Vec<Stri
         describe_base_backups(system_id, contents, lines);
     } else {
         describe_file_backups(system_id, contents, lines);
+    }
+    for id in &contents.inventory.long_term {
+        lines.push(format!("{id:<20} is a long-term backup, which restores only its own time"));
     }
     for (id, reason) in &contents.unusable {
         lines.push(format!("{id:<20} cannot be used: {reason}"));

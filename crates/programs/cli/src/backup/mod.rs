@@ -20,7 +20,8 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Subcommand;
-use conclave_backup::{Manifest, Pruned};
+use conclave_backup::{Manifest, Pruned, RetentionPolicy};
+use conclave_config::NodeConfig;
 use conclave_restore::target::{choose_database, configured_target};
 use serde_json::{Value, json};
 
@@ -48,7 +49,7 @@ pub(crate) enum BackupCommand {
     Create {
         #[command(flatten)]
         node: NodeArgs,
-        /// Afterwards, keep only this many of the newest backups, and their WAL.
+        /// Afterwards, keep only this many of the newest backups, their WAL, and the long-term backups.
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         keep: Option<u64>,
         /// Do not read the stored backup back to verify it.
@@ -63,7 +64,7 @@ pub(crate) enum BackupCommand {
     /// files, and decrypts the secrets. The node may be running.
     #[command(after_help = "Example:\n  conclave backup verify")]
     Verify(verify::VerifyCommand),
-    /// Delete all but the newest backups, with the WAL and files that only they need.
+    /// Delete all but the newest and the long-term backups, with the WAL and files that only they need.
     ///
     /// This needs no free space in the backup target.
     #[command(after_help = "Example:\n  conclave backup prune --keep 7")]
@@ -137,6 +138,15 @@ fn manifest_json(manifest: &Manifest) -> Value {
         "end_lsn": manifest.end_lsn.to_string(),
         "bytes": manifest.bytes,
         "stored_bytes": manifest.stored_bytes(),
+    })
+}
+
+/// Returns the policy of `--keep`, which never deletes the long-term backups that the cluster is configured to keep.
+fn retention_policy(config: &NodeConfig, keep: u64) -> Result<RetentionPolicy> {
+    let configured = config.backup.as_ref().map(RetentionPolicy::of);
+    Ok(RetentionPolicy {
+        newest: usize::try_from(keep)?,
+        ..configured.unwrap_or_default()
     })
 }
 

@@ -3,13 +3,14 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use conclave_backup::RetentionPolicy;
 use conclave_cluster_state::backup::{BackupCleanup, CleanupOutcome, CleanupScope};
 use conclave_cluster_state::settings::BACKUP_CLEANUP;
 use conclave_consensus::{AdminClient, Inspection};
 use serde_json::json;
 
 use super::local_cluster::LocalCluster;
-use super::{choose_database, configured_target, describe_pruned};
+use super::{choose_database, configured_target, describe_pruned, retention_policy};
 use crate::cluster::{NodeArgs, fetch_status};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -21,15 +22,18 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1800);
 pub(crate) struct PruneCommand {
     #[command(flatten)]
     node: NodeArgs,
-    /// Number of backups to keep.
+    /// Number of newest backups to keep.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..), required_unless_present = "delete_all_backups")]
     keep: Option<u64>,
+    /// Also delete the daily, weekly and monthly backups.
+    #[arg(long)]
+    drop_long_term: bool,
     /// Also delete the files that were created after the newest backup and no longer exist. A restore to a time at
     /// which they existed then lacks them.
     #[arg(long)]
     drop_file_history: bool,
     /// Delete every backup and the whole archive. Nothing can be restored until you create a new backup.
-    #[arg(long, conflicts_with_all = ["keep", "drop_file_history", "database"])]
+    #[arg(long, conflicts_with_all = ["keep", "drop_long_term", "drop_file_history", "database"])]
     delete_all_backups: bool,
     /// System identifier of the database, if the backup target holds several.
     #[arg(long)]
@@ -67,7 +71,13 @@ pub(super) async fn run(command: PruneCommand) -> Result<()> {
     }
     let owner = &local.incarnation;
     let pruned = match command.keep {
-        Some(keep) => conclave_backup::prune(&repository, &system_id, owner, usize::try_from(keep)?).await?,
+        Some(keep) => {
+            let mut policy = retention_policy(&config, keep)?;
+            if command.drop_long_term {
+                policy = RetentionPolicy::only_newest(policy.newest);
+            }
+            conclave_backup::prune(&repository, &system_id, owner, policy).await?
+        }
         None => conclave_backup::remove_all_backups(&repository, &system_id, owner).await?,
     };
     let removed = match command.keep {
@@ -93,6 +103,8 @@ pub(super) async fn run(command: PruneCommand) -> Result<()> {
     }
     let mut value = serde_json::to_value(&pruned)?;
     value["chunks"] = json!(chunks);
+    let count = pruned.backups.len() + pruned.incomplete.len() + pruned.segments + chunks.unwrap_or(0);
+    value["changed"] = json!(count > 0);
     node.print_result(&value, &lines.join("\n"));
     Ok(())
 }

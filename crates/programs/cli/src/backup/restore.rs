@@ -166,7 +166,11 @@ fn describe_managed(command: &RestoreCommand, database: &ManagedOutcome, files: 
         "restored the database from backup {backup}, up to {reached} on timeline {timeline}; {last}"
     )];
     let plan = &source.plan;
-    let wants_latest = source.target == Target::Latest && command.timeline.is_none();
+    if plan.is_long_term {
+        let time = source.manifest.ended_at;
+        lines.push(format!("this is a long-term backup, so the data is as of {time:.0}"));
+    }
+    let wants_latest = source.target == Target::Latest && command.timeline.is_none() && !plan.is_long_term;
     if wants_latest {
         lines.extend(source.abandoned_timelines().into_iter().map(describe_abandoned));
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::Result;
 use conclave_backup::{
     Archive, ArchiveOptions, ArchivedDatabase, BackupError, BackupTarget, CheckedTarget, Compression, CreateOptions, Manifest,
-    OwnerNameFn, Schedule, ShutdownFlush,
+    OwnerNameFn, RetentionPolicy, Schedule, ShutdownFlush,
 };
 use conclave_cluster_state::ClusterState;
 use conclave_config::{BackupSection, NodeConfig};
@@ -182,10 +182,13 @@ fn start_archive(parts: BackupParts, tasks: &Tasks) -> Result<Live<Option<Arc<Ar
         let options = archive_options(&parts, config, section)?;
         Ok(Some(Arc::new(Archive::start(&options, tasks))))
     };
-    // The running archive follows `backup.keep`, so a change of that key does not interrupt a backup.
+    // The running archive follows the retention, so a change of it does not interrupt a backup.
     let section = |config: &NodeConfig| {
         Some(BackupSection {
             keep: 0,
+            keep_daily: None,
+            keep_weekly: None,
+            keep_monthly: None,
             ..config.backup.clone()?
         })
     };
@@ -221,7 +224,7 @@ fn archive_options(parts: &BackupParts, config: &NodeConfig, section: &BackupSec
         .boxed()
     };
     let (schedule, verify_schedule) = schedules(section)?;
-    let keep = parts.settings.agreed(|config| Some(config.backup.as_ref()?.keep));
+    let keep = parts.settings.agreed(|config| config.backup.as_ref().map(RetentionPolicy::of));
     Ok(ArchiveOptions {
         target: BackupTarget::new(section)?,
         owner,
