@@ -83,7 +83,7 @@ groups:
       # This limit suits a daily backup. An absent age counts as too old, unless all nodes say that backups are off.
       - alert: ConclaveBackupTooOld
         expr: >-
-          min by (job) (conclave_backup_age_seconds) > 26 * 3600
+          max by (job) (min by (job, target) (conclave_backup_age_seconds)) > 26 * 3600
           or (max by (job) (up{job=~"conclave.*"}) == 1
             unless on (job) conclave_backup_age_seconds
             unless on (job) max by (job) (conclave_backup_enabled) == 0)
@@ -95,7 +95,7 @@ groups:
 
       - alert: ConclaveRecoveryPointTooOld
         expr: >-
-          min by (job) (conclave_backup_lag_seconds) > 3600
+          max by (job) (min by (job, target) (conclave_backup_lag_seconds)) > 3600
           or (max by (job) (up{job=~"conclave.*"}) == 1
             unless on (job) conclave_backup_lag_seconds
             unless on (job) max by (job) (conclave_backup_enabled) == 0)

@@ -1,5 +1,8 @@
 //! Decides whether a cluster may begin to use a target.
 
+use conclave_cluster_state::ClusterState;
+use conclave_types::TargetRole;
+
 use crate::claim::cluster_id;
 use crate::{BackupError, BackupTarget};
 
@@ -19,6 +22,18 @@ impl BackupTarget {
         Err(self.unusable(
             "a new target must be encrypted: run `conclave backup configure`, or set backup.passphrase_file".into(),
         ))
+    }
+
+    /// Checks that this is not the cluster's other target under another name, or a copy of it.
+    ///
+    /// # Errors
+    /// Fails if it is, or cannot be opened.
+    pub async fn check_not_in_use(&self, state: &ClusterState, role: TargetRole) -> Result<(), BackupError> {
+        let id = self.id().await?;
+        if id.and_then(|id| state.target_role(&id)) != Some(role.other()) {
+            return Ok(());
+        }
+        Err(self.unusable("it is the cluster's other target, or a copy of that: choose an empty one".into()))
     }
 
     /// Checks that the target is empty, or already has backups of this cluster. A second cluster in one target would

@@ -1,21 +1,27 @@
-//! Background tasks for backups. Every node checks its target, and the node with the primary database writes to it.
+//! Background tasks for backups. Every node checks its targets, and the node with the primary database writes to them.
+//!
+//! Each target has its own tasks and replication slot, so one that fails or hangs does not delay the other.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use conclave_cluster_state::backup::TargetSettings;
 use conclave_consensus::Consensus;
 use conclave_filesync::{ChunkSource, FileSync};
 use conclave_net::NodeIdentity;
 use conclave_runtime::{Live, Tasks};
 use conclave_status::details::{ArchiveDetails, WalArchiveDetails};
+use conclave_types::TargetRole;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use crate::monitor::{BackupStatus, Monitor};
-use crate::state::{StateArchiver, StateStatus, TargetChunks};
+use crate::segment_closer::{self, TargetMarkers};
+use crate::shutdown_flush::TargetFlush;
+use crate::state::{AnyTarget, StateArchiver, StateStatus, TargetChunks};
 use crate::{
-    ArchivedDatabase, BackupError, BackupRepository, BackupTarget, CheckedTarget, CreateOptions, RetentionPolicy, Schedule,
-    ShutdownFlush, scheduler, wal_archiver,
+    ArchivedDatabase, BackupError, BackupRepository, BackupTarget, CheckedTarget, CreateOptions, RetentionPolicy,
+    Schedule, ShutdownFlush, scheduler, wal_archiver,
 };
 
 /// A failed backup or pruning is retried after this many segment intervals, and at least every five minutes.
@@ -29,9 +35,10 @@ type Pending<T> = BoxFuture<'static, Result<T, BackupError>>;
 /// state.
 pub type OwnerNameFn = Arc<dyn Fn() -> String + Send + Sync>;
 
-/// The settings of an [`Archive`].
+/// The settings of one target of an [`Archive`].
 #[derive(Clone)]
 pub struct ArchiveOptions {
+    pub role: TargetRole,
     pub target: BackupTarget,
     pub owner: OwnerNameFn,
     pub database: ArchivedDatabase,
@@ -63,6 +70,10 @@ impl ArchiveOptions {
         self.consensus.state().borrow().archive_id(self.database.is_external())
     }
 
+    pub(crate) fn settings(&self) -> TargetSettings {
+        TargetSettings::of(self.role)
+    }
+
     pub(crate) fn retry_delay(&self) -> Duration {
         (self.interval * RETRY_INTERVALS).min(MAX_RETRY_DELAY)
     }
@@ -70,22 +81,64 @@ impl ArchiveOptions {
 
 /// Handle to the background tasks.
 pub struct Archive {
-    target: CheckedTarget,
-    /// The file store repairs from the target for as long as this reference exists.
+    targets: Vec<TargetArchive>,
+    /// The file store repairs from the targets for as long as this reference exists.
     _chunks: Arc<dyn ChunkSource>,
+}
+
+impl Archive {
+    /// Starts the tasks. This does not wait for a target. The options differ only in what concerns their target.
+    pub fn start(first: &ArchiveOptions, second: Option<&ArchiveOptions>, tasks: &Tasks) -> Self {
+        let all_options = std::iter::once(first).chain(second);
+        let targets: Vec<TargetArchive> = all_options
+            .map(|options| TargetArchive::start(options, tasks))
+            .collect();
+        segment_closer::start(
+            first,
+            targets.iter().map(|archive| archive.markers.clone()).collect(),
+            tasks,
+        );
+        let chunks_of = |archive: &TargetArchive| TargetChunks::new(&archive.flush.options, archive.target.clone());
+        let chunks: Arc<dyn ChunkSource> = Arc::new(AnyTarget(targets.iter().map(chunks_of).collect()));
+        first.files.copies().use_backup(Arc::downgrade(&chunks));
+        Self {
+            targets,
+            _chunks: chunks,
+        }
+    }
+
+    pub fn shutdown_flush(&self) -> ShutdownFlush {
+        ShutdownFlush(self.targets.iter().map(|archive| archive.flush.clone()).collect())
+    }
+
+    pub fn target(&self, role: TargetRole) -> Option<CheckedTarget> {
+        self.of_target(role).map(|archive| archive.target.clone())
+    }
+
+    /// Returns what this node itself knows about a target.
+    pub fn details(&self, role: TargetRole) -> Option<ArchiveDetails> {
+        self.of_target(role).map(TargetArchive::details)
+    }
+
+    fn of_target(&self, role: TargetRole) -> Option<&TargetArchive> {
+        self.targets.iter().find(|archive| archive.flush.options.role == role)
+    }
+}
+
+/// The tasks of one target.
+struct TargetArchive {
+    target: CheckedTarget,
     wal: watch::Receiver<WalArchiveDetails>,
     state: watch::Receiver<StateStatus>,
     backups: watch::Receiver<BackupStatus>,
     backup_error: watch::Receiver<Option<String>>,
-    shutdown_flush: ShutdownFlush,
+    markers: TargetMarkers,
+    flush: TargetFlush,
 }
 
-impl Archive {
-    /// Starts the tasks. This does not wait for the target.
-    pub fn start(options: &ArchiveOptions, tasks: &Tasks) -> Self {
+impl TargetArchive {
+    fn start(options: &ArchiveOptions, tasks: &Tasks) -> Self {
         let target = CheckedTarget::start(options, tasks);
-        let chunks: Arc<dyn ChunkSource> = Arc::new(TargetChunks::new(options, target.clone()));
-        options.files.copies().use_backup(Arc::downgrade(&chunks));
         let (backup_status, backups) = watch::channel(BackupStatus::default());
         let (wal_status, wal) = watch::channel(WalArchiveDetails::default());
         let is_stopping = watch::Sender::new(false);
@@ -100,17 +153,21 @@ impl Archive {
         let state = files.status();
         let (found_timeline, abandoned_timeline) = watch::channel(None);
         wal_archiver::start(options, target.clone(), files, wal_status, found_timeline, tasks);
+        let markers = TargetMarkers {
+            markers: Arc::default(),
+            backups: backups.clone(),
+        };
         let monitor = Monitor {
             options: options.clone(),
             target: target.clone(),
             wal: wal.clone(),
             state: state.clone(),
-            markers: crate::segment_closer::start(options, backups.clone(), tasks),
+            markers: Arc::clone(&markers.markers),
             abandoned_timeline,
             status: backup_status,
         };
         monitor.start(tasks);
-        let shutdown_flush = ShutdownFlush {
+        let flush = TargetFlush {
             options: options.clone(),
             target: target.clone(),
             wal: wal.clone(),
@@ -118,7 +175,8 @@ impl Archive {
             is_stopping,
         };
         Self {
-            shutdown_flush,
+            flush,
+            markers,
             backup_error: scheduler::start(
                 options,
                 target.clone(),
@@ -128,23 +186,13 @@ impl Archive {
                 tasks,
             ),
             target,
-            _chunks: chunks,
             wal,
             state,
             backups,
         }
     }
 
-    pub fn shutdown_flush(&self) -> ShutdownFlush {
-        self.shutdown_flush.clone()
-    }
-
-    pub fn target(&self) -> CheckedTarget {
-        self.target.clone()
-    }
-
-    /// Returns what this node itself knows about the archive.
-    pub fn details(&self) -> ArchiveDetails {
+    fn details(&self) -> ArchiveDetails {
         let backups = self.backups.borrow().clone();
         let mut details = ArchiveDetails {
             wal: self.wal.borrow().clone(),

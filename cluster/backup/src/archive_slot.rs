@@ -7,20 +7,24 @@ use std::path::PathBuf;
 
 use conclave_cluster_state::database::Lsn;
 use conclave_postgres::LocalServer;
+use conclave_types::TargetRole;
 use tokio_postgres::Client;
 
 use crate::BackupError;
 use crate::session::query;
 
-const SLOT: &str = "conclave_archive";
-
-/// The slot of this node's server.
+/// One target's slot on this node's server.
 pub(crate) struct ArchiveSlot<'a> {
     pub(crate) client: &'a Client,
     pub(crate) server: &'a LocalServer,
+    pub(crate) role: TargetRole,
 }
 
 impl ArchiveSlot<'_> {
+    fn name(&self) -> &'static str {
+        self.role.pick("conclave_archive", "conclave_second_archive")
+    }
+
     /// Creates the slot if it is missing, or if PostgreSQL has invalidated it because it retained too much.
     pub(crate) async fn ensure(&self) -> Result<(), BackupError> {
         match self.is_valid().await? {
@@ -33,7 +37,7 @@ impl ArchiveSlot<'_> {
             }
         }
         let sql = "SELECT pg_create_physical_replication_slot($1, true)";
-        query("create the archive's slot", self.client.execute(sql, &[&SLOT])).await?;
+        query("create the archive's slot", self.client.execute(sql, &[&self.name()])).await?;
         Ok(())
     }
 
@@ -46,7 +50,7 @@ impl ArchiveSlot<'_> {
         let position = position.to_string();
         query(
             "advance the archive's slot",
-            self.client.execute(sql, &[&SLOT, &position]),
+            self.client.execute(sql, &[&self.name(), &position]),
         )
         .await?;
         Ok(())
@@ -54,7 +58,7 @@ impl ArchiveSlot<'_> {
 
     pub(crate) async fn remove(&self) -> Result<(), BackupError> {
         let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
-        query("drop the archive's slot", self.client.execute(sql, &[&SLOT])).await?;
+        query("drop the archive's slot", self.client.execute(sql, &[&self.name()])).await?;
         Ok(())
     }
 
@@ -70,7 +74,7 @@ impl ArchiveSlot<'_> {
     /// Returns `None` if there is no slot.
     async fn is_valid(&self) -> Result<Option<bool>, BackupError> {
         let sql = "SELECT coalesce(wal_status <> 'lost', false) FROM pg_replication_slots WHERE slot_name = $1";
-        let row = query("find the archive's slot", self.client.query_opt(sql, &[&SLOT])).await?;
+        let row = query("find the archive's slot", self.client.query_opt(sql, &[&self.name()])).await?;
         Ok(row.map(|row| row.get(0)))
     }
 

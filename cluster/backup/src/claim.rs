@@ -4,6 +4,9 @@
 //! when the restore was a drill or a test copy. Two clusters that wrote under one identifier would mix their WAL and
 //! prune each other's backups. The first cluster therefore claims the identifier, and other clusters only have read
 //! access.
+//!
+//! Each of a cluster's two targets has its own claim, and a takeover may reach only one. The claim with the higher epoch
+//! then counts, and its owner copies it to the other target when that becomes reachable.
 
 use std::collections::BTreeSet;
 
@@ -22,9 +25,19 @@ pub(crate) struct Claim {
     /// Whether an operator has made this claim. It then also covers the virtual IP, the agents and the webhooks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_explicit: bool,
+    /// Orders the claims of all targets. It is zero until the backups have changed their owner.
+    #[serde(default)]
+    pub(crate) epoch: i64,
     /// The first timelines of new owners whose earlier WAL is not in the archive. No older backup leads to them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) detached_timelines: BTreeSet<u32>,
+}
+
+impl Claim {
+    /// Returns the epoch of a claim that replaces this one. The time orders claims that were made in different targets.
+    pub(crate) fn next_epoch(&self) -> i64 {
+        conclave_runtime::clock::now().as_millisecond().max(self.epoch + 1)
+    }
 }
 
 pub(crate) fn object_name(system_id: &str) -> String {
@@ -125,13 +138,20 @@ impl BackupRepository {
         owner: &str,
         released_hold: Option<&str>,
     ) -> Result<(), BackupError> {
+        let previous = self.read_claim(system_id).await?.unwrap_or_default();
         let claim = Claim {
             owner: owner.to_owned(),
+            epoch: previous.next_epoch(),
             released_hold: released_hold.map(str::to_owned),
             is_explicit: true,
-            detached_timelines: self.detached_timelines(system_id).await?,
+            detached_timelines: previous.detached_timelines,
         };
         self.write_claim(system_id, &claim).await
+    }
+
+    /// Returns the epoch that the new owner must store in `CLAIM_EPOCH` before it acts as the production cluster.
+    pub async fn claim_epoch(&self, system_id: &str) -> Result<i64, BackupError> {
+        Ok(self.read_claim(system_id).await?.unwrap_or_default().epoch)
     }
 
     pub(crate) async fn detached_timelines(&self, system_id: &str) -> Result<BTreeSet<u32>, BackupError> {

@@ -3,22 +3,22 @@
 //! While the cluster runs, the primary's node follows the claim in `target_check`. A failover therefore never waits for
 //! the target.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::backup::Unclaimed;
-use conclave_cluster_state::settings::{BACKUP_TARGET, UNCLAIMED};
 use conclave_cluster_state::{ClusterState, NodeId};
 use conclave_consensus::{Consensus, cluster_incarnation};
 use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
 use conclave_runtime::{FailureTimeout, Live, Tasks, progress};
 use conclave_status::NodeReport;
+use conclave_types::TargetRole;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 
-use crate::CheckedTarget;
+use crate::Archive;
 use crate::claim::Claim;
-use crate::target_check::supersedes;
+use crate::ownership::{self, supersedes};
 
 /// The longest time for which a target that cannot be read keeps production down. Errors are retried until then,
 /// because a share or the DNS may come up later than the nodes after a power failure.
@@ -29,7 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Starts the check. The returned flag becomes `true` when this node's cluster state shows the result, and stays so.
 pub fn start_claim_check(
     consensus: Consensus,
-    target: Live<Option<CheckedTarget>>,
+    archive: Live<Option<Arc<Archive>>>,
     is_database_external: bool,
     tasks: &Tasks,
 ) -> watch::Receiver<bool> {
@@ -41,9 +41,10 @@ pub fn start_claim_check(
     let (is_checked, receiver) = watch::channel(false);
     let check = ClaimCheck {
         consensus,
-        target,
+        archive,
         is_database_external,
-        is_superseded: None,
+        has_looked: false,
+        superseding_claim: None,
         is_checked,
     };
     tasks.spawn_job(job, check);
@@ -52,10 +53,11 @@ pub fn start_claim_check(
 
 struct ClaimCheck {
     consensus: Consensus,
-    target: Live<Option<CheckedTarget>>,
+    archive: Live<Option<Arc<Archive>>>,
     is_database_external: bool,
+    has_looked: bool,
     /// The result, which a round that fails to commit it leaves to the next one.
-    is_superseded: Option<bool>,
+    superseding_claim: Option<Claim>,
     is_checked: watch::Sender<bool>,
 }
 
@@ -64,12 +66,15 @@ impl Work for ClaimCheck {
         if *self.is_checked.borrow() {
             return Ok(Round::Done);
         }
-        if self.is_superseded.is_none() {
-            let state = self.consensus.linearizable().await?;
-            self.is_superseded = Some(progress::allow(TIMEOUT.get(), self.has_lost_claim(&state)).await);
+        let state = self.consensus.linearizable().await?;
+        if !self.has_looked {
+            self.superseding_claim = progress::allow(TIMEOUT.get(), self.find_superseding_claim(&state)).await;
+            self.has_looked = true;
         }
-        if self.is_superseded == Some(true) {
-            self.consensus.propose(UNCLAIMED.put(&Unclaimed::Superseded)).await?;
+        if let Some(claim) = &self.superseding_claim {
+            for command in ownership::commands(&state, claim, &cluster_incarnation(&state))? {
+                self.consensus.propose(command).await?;
+            }
         }
         // This node must also have applied what another node has found.
         self.consensus.linearizable().await?;
@@ -79,31 +84,42 @@ impl Work for ClaimCheck {
 }
 
 impl ClaimCheck {
-    async fn has_lost_claim(&self, state: &ClusterState) -> bool {
-        let has_target = state.setting(&BACKUP_TARGET) != Ok(None);
-        let may_have_claim = has_target && !state.is_copy();
-        let Some(system_id) = state.archive_id(self.is_database_external).filter(|_| may_have_claim) else {
-            return false;
+    /// Looks at all targets, because a takeover may have reached only one.
+    async fn find_superseding_claim(&self, state: &ClusterState) -> Option<Claim> {
+        let system_id = state
+            .archive_id(self.is_database_external)
+            .filter(|_| !state.is_copy())?;
+        let roles = TargetRole::ALL
+            .into_iter()
+            .filter(|role| state.known_target(*role) != Ok(None));
+        let mut claims: FuturesUnordered<_> = roles.map(|role| self.read_claim(role, &system_id)).collect();
+        let owner = cluster_incarnation(state);
+        let first_superseding = async {
+            while let Some(claim) = claims.next().await {
+                if claim.as_ref().is_some_and(|claim| supersedes(claim, state, &owner)) {
+                    return claim;
+                }
+            }
+            None
         };
         tokio::select! {
-            claim = self.read_claim(&system_id) => {
-                claim.is_some_and(|claim| supersedes(&claim, state, &cluster_incarnation(state)))
-            }
-            () = self.wait_for_ready_peer(state) => false,
+            claim = first_superseding => claim,
+            () = self.wait_for_ready_peer(state) => None,
             () = tokio::time::sleep(TIMEOUT.get()) => {
                 tracing::warn!(
                     "timed out reading the claim in the backup target; starting as the production cluster, and retrying"
                 );
-                false
+                None
             }
         }
     }
 
     /// Retries until the target responds.
-    async fn read_claim(&self, system_id: &str) -> Option<Claim> {
+    async fn read_claim(&self, role: TargetRole, system_id: &str) -> Option<Claim> {
         loop {
             // The status reports the error of a target that cannot be opened.
-            let Some(Ok(Some(repository))) = self.target.get().as_ref().map(CheckedTarget::current) else {
+            let target = self.archive.get().and_then(|archive| archive.target(role));
+            let Some(Ok(Some(repository))) = target.map(|target| target.current()) else {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             };

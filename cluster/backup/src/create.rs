@@ -139,7 +139,9 @@ fn start_copy(options: &CreateOptions, dir: &Path) -> Result<(Child, File), Back
 
 async fn wait_for_copy(program: Child) -> Result<(), BackupError> {
     let process = Process::from_child(&program).map_err(copy_failure)?;
-    let ended = process.while_progressing(STALL_TIMEOUT, program.wait_with_output()).await;
+    let ended = process
+        .while_progressing(STALL_TIMEOUT, program.wait_with_output())
+        .await;
     let ended = ended.map_err(|stalled| DatabaseError::Stalled("pg_basebackup", stalled))?;
     let ended = ended.map_err(copy_failure)?;
     if ended.status.success() {

@@ -27,6 +27,7 @@ mod idle_period;
 mod manifest;
 mod monitor;
 mod opening;
+mod ownership;
 mod pack;
 mod passphrase;
 pub mod plan;

@@ -501,7 +501,10 @@ pub(crate) mod tests {
         let mut inventory = inventory();
         inventory.backups.remove("b");
         inventory.segments = segments(&[(1, 2..3), (3, 8..11)]);
-        assert!(inventory.plan(Target::Latest, Some("a"), None).is_err(), "this WAL is lost");
+        assert!(
+            inventory.plan(Target::Latest, Some("a"), None).is_err(),
+            "this WAL is lost"
+        );
 
         inventory.long_term.insert("a".into());
         let plan = inventory.plan(Target::Latest, Some("a"), None).unwrap();

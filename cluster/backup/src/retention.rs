@@ -84,7 +84,10 @@ pub async fn prune(
         repository.remove_segment(system_id, *segment).await?;
     }
     // This is the only write, so it follows the removals that make room for it.
-    for id in long_term.iter().filter(|id| !contents.inventory.long_term.contains(*id)) {
+    for id in long_term
+        .iter()
+        .filter(|id| !contents.inventory.long_term.contains(*id))
+    {
         repository.set_long_term(system_id, id).await?;
     }
     let kept = contents

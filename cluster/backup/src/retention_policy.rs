@@ -89,7 +89,11 @@ mod tests {
         for time in days.flat_map(|day| [day.at(2, 0, 0, 0), day.at(14, 0, 0, 0)]) {
             ids.insert(time.strftime("%Y%m%dT%H%M%SZ").to_string());
             let now = time.to_zoned(jiff::tz::TimeZone::UTC).unwrap().timestamp();
-            long_term = POLICY.long_term(&ids.iter().collect(), now).into_iter().cloned().collect();
+            long_term = POLICY
+                .long_term(&ids.iter().collect(), now)
+                .into_iter()
+                .cloned()
+                .collect();
             let newest = ids.iter().rev().take(POLICY.newest);
             ids = newest.chain(&long_term).cloned().collect();
         }
@@ -102,7 +106,9 @@ mod tests {
 
     #[test]
     fn a_year_of_pruning_leaves_the_first_backup_of_each_period() {
-        let days = date(2026, 1, 1).series(1.day()).take_while(|day| *day <= date(2027, 1, 9));
+        let days = date(2026, 1, 1)
+            .series(1.day())
+            .take_while(|day| *day <= date(2027, 1, 9));
         let expected = "20261001 20261101 20261201 20261228 20270101 20270104 20270107 20270108 20270109";
         assert_eq!(simulate(days, BTreeSet::new()), first_of_days(expected));
     }

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use conclave_cluster_state::backup::BackupVerification;
-use conclave_cluster_state::settings::{BACKUP_PRUNE_ERROR, BACKUP_VERIFICATION};
 use conclave_filesync::FileIntegrity;
 use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock, progress};
@@ -36,7 +35,7 @@ pub(crate) fn start(
     let interval = options.interval.min(MAX_POLL_INTERVAL);
     let is_external = options.database.is_external();
     // The target check and the WAL archiver report a target that cannot be used.
-    let job = Job::new("backup schedule")
+    let job = Job::new(options.role.pick("backup schedule", "second backup schedule"))
         .every(interval)
         .retry_after(interval)
         .max_age(crate::MAX_UPLOAD_AGE)
@@ -139,7 +138,9 @@ impl Scheduler {
         let is_created = self.unverified.is_some()
             && progress::allow(progress::LONG_ROUND, self.verify_new_backup(repository)).await?;
         let state = self.options.consensus.state().borrow().clone();
-        let prune_error = state.setting(&BACKUP_PRUNE_ERROR).map_err(BackupError::other)?;
+        let prune_error = state
+            .setting(&self.options.settings().prune_error)
+            .map_err(BackupError::other)?;
         // The state lacks the error if the proposal that records it has failed too.
         let has_prune_failed = prune_error.is_some() || self.prune_failed_at.is_some();
         if is_created || self.is_prune_deferred || has_prune_failed && self.may_retry(self.prune_failed_at) {
@@ -164,7 +165,12 @@ impl Scheduler {
             FileIntegrity::Lost(lost) => return Err(incomplete_backup(&backup.manifest, &lost)),
         };
         // A trial restore may have found damage that the target's listing does not show.
-        let last_trial = self.options.consensus.state().borrow().backup_verification();
+        let last_trial = self
+            .options
+            .consensus
+            .state()
+            .borrow()
+            .backup_verification(self.options.role);
         if last_trial.is_some_and(|trial| !trial.passed) {
             self.verifier = FileVerifier::default();
         }
@@ -264,7 +270,8 @@ impl Scheduler {
             tracing::warn!(error, "failed to remove old backups; retrying");
         }
         if error != previous_error {
-            let command = error.map_or_else(|| BACKUP_PRUNE_ERROR.clear(), |error| BACKUP_PRUNE_ERROR.put(&error));
+            let setting = self.options.settings().prune_error;
+            let command = error.map_or_else(|| setting.clear(), |error| setting.put(&error));
             self.options.consensus.propose(command).await?;
         }
         Ok(())
@@ -275,12 +282,12 @@ impl Scheduler {
             return Ok(());
         };
         let state = self.options.consensus.state().borrow().clone();
-        let progress = state.backup_progress();
+        let progress = state.backup_progress(self.options.role);
         // Until there is a recovery point, the status already says that nothing can be restored.
         let Some(progress) = progress.filter(|progress| progress.recovery_point.is_some()) else {
             return Ok(());
         };
-        let last = state.backup_verification();
+        let last = state.backup_verification(self.options.role);
         let now = clock::now();
         let needs_retry = |last: &BackupVerification| !last.passed && now.duration_since(last.at) >= VERIFY_RETRY_DELAY;
         if !schedule.is_due(last.as_ref().map(|last| last.at), now) && !last.as_ref().is_some_and(needs_retry) {
@@ -300,7 +307,7 @@ impl Scheduler {
         };
         self.options
             .consensus
-            .propose(BACKUP_VERIFICATION.put(&verification))
+            .propose(self.options.settings().verification.put(&verification))
             .await?;
         Ok(())
     }

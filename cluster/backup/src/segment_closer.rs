@@ -1,5 +1,7 @@
 //! Closes the primary's WAL segment after a change, so that it can be archived, and proves that an idle cluster has
-//! none. This job never waits for the backup target.
+//! none. This job never waits for a backup target.
+//!
+//! One job serves both targets. Two would each take the other's markers for changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,31 +38,32 @@ pub(crate) struct Markers {
     pub(crate) needs_segment: bool,
 }
 
-pub(crate) fn start(
-    options: &ArchiveOptions,
-    backups: watch::Receiver<BackupStatus>,
-    tasks: &Tasks,
-) -> Arc<Mutex<Markers>> {
+/// The channels between this job and one target's monitor.
+#[derive(Clone)]
+pub(crate) struct TargetMarkers {
+    pub(crate) markers: Arc<Mutex<Markers>>,
+    pub(crate) backups: watch::Receiver<BackupStatus>,
+}
+
+pub(crate) fn start(options: &ArchiveOptions, targets: Vec<TargetMarkers>, tasks: &Tasks) {
     let Some(database) = options.database.managed() else {
-        return Arc::default();
+        return;
     };
     let job = Job::new("WAL segment closer")
         .max_age(crate::MAX_UPLOAD_AGE)
         .only_while(database.primary_condition())
         .quiet();
-    let markers: Arc<Mutex<Markers>> = Arc::default();
     let closer = SegmentCloser {
         options: options.clone(),
         database: database.clone(),
-        backups,
-        markers: Arc::clone(&markers),
+        targets,
+        epoch: 0,
         schedule: SegmentSchedule::new(options.interval, Instant::now()),
         client: None,
         version: None,
         delay: Duration::ZERO,
     };
     tasks.spawn_job(job, closer);
-    markers
 }
 
 /// Identifies the contents of everything that is backed up.
@@ -80,8 +83,8 @@ impl DataVersion {
 struct SegmentCloser {
     options: ArchiveOptions,
     database: Database,
-    backups: watch::Receiver<BackupStatus>,
-    markers: Arc<Mutex<Markers>>,
+    targets: Vec<TargetMarkers>,
+    epoch: u64,
     schedule: SegmentSchedule,
     client: Option<Client>,
     /// The version after the previous round, if that round succeeded.
@@ -95,10 +98,11 @@ impl Work for SegmentCloser {
         let Some(epoch) = self.database.serving_epoch() else {
             return Ok(Round::NotDue);
         };
-        if self.markers.lock().epoch != epoch {
+        if self.epoch != epoch {
             self.suspend();
             self.schedule = SegmentSchedule::new(self.options.interval, Instant::now());
-            self.markers.lock().epoch = epoch;
+            self.epoch = epoch;
+            self.update_markers(|markers| markers.epoch = epoch);
         }
         let client = match self.client.take() {
             Some(client) => client,
@@ -116,11 +120,18 @@ impl Work for SegmentCloser {
     fn suspend(&mut self) {
         self.client = None;
         self.version = None;
-        *self.markers.lock() = Markers::default();
+        self.epoch = 0;
+        self.update_markers(|markers| *markers = Markers::default());
     }
 }
 
 impl SegmentCloser {
+    fn update_markers(&self, mut change: impl FnMut(&mut Markers)) {
+        for target in &self.targets {
+            change(&mut target.markers.lock());
+        }
+    }
+
     async fn advance(&mut self, client: &Client) -> Result<(), BackupError> {
         let previous = self.version.take();
         let started = Instant::now();
@@ -129,17 +140,19 @@ impl SegmentCloser {
         let mut version = self.read_version().await;
         let versions = version.as_ref().zip(previous.as_ref());
         let is_unchanged = versions.is_some_and(|(version, previous)| version.is_unchanged_since(previous));
-        let needs_segment = std::mem::take(&mut self.markers.lock().needs_segment);
+        let mut needs_segment = false;
+        self.update_markers(|markers| needs_segment |= std::mem::take(&mut markers.needs_segment));
         if needs_segment || !is_unchanged {
             self.schedule.record_change(clock::now());
         }
-        if let Some(ended_at) = self.backups.borrow().details.created_at {
+        let newest_backup = |target: &TargetMarkers| target.backups.borrow().details.created_at;
+        if let Some(ended_at) = self.targets.iter().filter_map(newest_backup).max() {
             self.schedule.record_backup(ended_at, started);
         }
 
         if self.schedule.needs_marker() {
             let marker = commit_marker(client).await?;
-            self.markers.lock().candidates.push(marker);
+            self.update_markers(|markers| markers.candidates.push(marker));
             self.schedule.record_marker(marker);
             // The revision counts the marker's transaction too.
             if let Some(version) = &mut version {
@@ -155,7 +168,7 @@ impl SegmentCloser {
             None => self.schedule.record_closed(started),
         }
         if let Some(start) = self.schedule.idle_since().filter(|start| start.time < end.time) {
-            self.markers.lock().idle = Some(IdlePeriod { start, end });
+            self.update_markers(|markers| markers.idle = Some(IdlePeriod { start, end }));
         }
         self.version = version;
         Ok(())

@@ -16,7 +16,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A handle with which a stopping node completes its archive.
 #[derive(Clone)]
-pub struct ShutdownFlush {
+pub struct ShutdownFlush(pub(crate) Vec<TargetFlush>);
+
+#[derive(Clone)]
+pub(crate) struct TargetFlush {
     pub(crate) options: ArchiveOptions,
     pub(crate) target: CheckedTarget,
     pub(crate) wal: watch::Receiver<WalArchiveDetails>,
@@ -29,8 +32,15 @@ impl ShutdownFlush {
     /// standby's node, or in a cluster that does not own the target.
     ///
     /// # Errors
-    /// Fails if the target is unusable or too slow, or if the server stops being the primary.
+    /// Fails if a target is unusable or too slow, or if the server stops being the primary.
     pub async fn run(&self) -> Result<(), BackupError> {
+        let results = futures::future::join_all(self.0.iter().map(TargetFlush::run)).await;
+        results.into_iter().collect()
+    }
+}
+
+impl TargetFlush {
+    async fn run(&self) -> Result<(), BackupError> {
         if self.options.database.serving_epoch().is_none() {
             return Ok(());
         }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use conclave_cluster_state::database::Lsn;
-use conclave_cluster_state::settings::BACKUP_TARGET;
 use conclave_consensus::Consensus;
 use conclave_postgres::Database;
 use conclave_postgres::coordinator::Role;
 use conclave_runtime::job::{Condition, Job, Round, RoundResult, Work};
 use conclave_runtime::{Live, Tasks};
+use conclave_types::TargetRole;
 use tokio_postgres::Client;
 
 use crate::BackupError;
@@ -18,19 +18,26 @@ use crate::session::connect;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the task that makes a standby retain unarchived WAL, and drops the slot when backups are disabled.
-/// `has_archiver` tells whether this node runs an [`Archive`](crate::Archive), which maintains the slot of a primary.
-pub fn start_slot_maintenance(database: Database, consensus: Consensus, has_archiver: Live<bool>, tasks: &Tasks) {
+/// `has_archiver` tells whether this node archives to the target, which maintains the slot of a primary.
+pub fn start_slot_maintenance(
+    role: TargetRole,
+    database: Database,
+    consensus: Consensus,
+    has_archiver: Live<bool>,
+    tasks: &Tasks,
+) {
     let observed = database.clone();
     let is_responsible = Condition::poll(INTERVAL, move || {
         let is_standby = observed.status().observation.role == Role::Standby;
         let is_idle_primary = observed.serving_epoch().is_some() && !has_archiver.get();
         is_standby || is_idle_primary
     });
-    let job = Job::new("archive slot")
+    let job = Job::new(role.pick("archive slot", "second archive slot"))
         .every(INTERVAL)
         .only_while(is_responsible)
         .quiet();
     let task = SlotMaintenance {
+        role,
         database,
         consensus,
         client: None,
@@ -40,6 +47,7 @@ pub fn start_slot_maintenance(database: Database, consensus: Consensus, has_arch
 }
 
 struct SlotMaintenance {
+    role: TargetRole,
     database: Database,
     consensus: Consensus,
     client: Option<Client>,
@@ -76,6 +84,7 @@ impl SlotMaintenance {
         let slot = ArchiveSlot {
             client: &client,
             server,
+            role: self.role,
         };
         match position {
             // This is repeated for the same position, because a slot advances only as far as the standby has replayed.
@@ -96,10 +105,10 @@ impl SlotMaintenance {
     /// Returns the end of the archived WAL, or `None` if the cluster does not archive.
     fn archived_until(&self) -> Result<Option<Lsn>, BackupError> {
         let state = self.consensus.state().borrow().clone();
-        if let Some(recorded) = state.backup_progress() {
+        if let Some(recorded) = state.backup_progress(self.role) {
             return Ok(Some(recorded.archived_until));
         }
-        let target = state.setting(&BACKUP_TARGET).map_err(BackupError::other)?;
+        let target = state.known_target(self.role).map_err(BackupError::other)?;
         // A restored copy does not archive to the target of its original.
         let will_archive = target.is_some() && state.acts_as_production();
         Ok(will_archive.then_some(Lsn(0)))

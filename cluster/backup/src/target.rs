@@ -86,6 +86,11 @@ impl BackupTarget {
         self.storage.databases().await
     }
 
+    /// Returns the ID of a target that is set up, which needs no passphrase.
+    pub(crate) async fn id(&self) -> Result<Option<String>, BackupError> {
+        Ok(self.read_target_file().await?.map(|file| file.id))
+    }
+
     /// Opens whatever is at the location, in order to read it. This writes nothing.
     ///
     /// # Errors

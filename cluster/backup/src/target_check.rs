@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_cluster_state::backup::{KnownTarget, Unclaimed};
-use conclave_cluster_state::settings::{BACKUP_TARGET, FORMER_INCARNATIONS, RESTORE_HOLD, SettingError, UNCLAIMED};
-use conclave_cluster_state::{ClusterState, Command};
-use conclave_consensus::is_former_incarnation;
+use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::backup::KnownTarget;
+use conclave_cluster_state::settings::SettingError;
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
+use conclave_types::TargetRole;
 use tokio::sync::watch;
 
 use crate::archive_slot::ArchiveSlot;
-use crate::claim::{Claim, cluster_id};
+use crate::claim::Claim;
+use crate::ownership::{self, inherit};
 use crate::session::connect;
 use crate::takeover::continue_claim;
 use crate::{ArchiveOptions, BackupError, BackupRepository, TargetUser, unfinished_owner};
@@ -51,7 +52,12 @@ impl CheckedTarget {
             owner: None,
             checked_inputs: CheckInputs::read(options),
         };
-        tasks.spawn_job(Job::new("backup target").every(CHECK_INTERVAL).quiet(), check);
+        tasks.spawn_job(
+            Job::new(options.role.pick("backup target", "second backup target"))
+                .every(CHECK_INTERVAL)
+                .quiet(),
+            check,
+        );
         Self(receiver)
     }
 
@@ -107,7 +113,7 @@ impl CheckInputs {
     fn read(options: &ArchiveOptions) -> Self {
         let state = options.consensus.state().borrow().clone();
         Self {
-            known: state.setting(&BACKUP_TARGET),
+            known: state.known_target(options.role),
             serving_epoch: options.database.serving_epoch(),
             acts_as_production: state.acts_as_production(),
             is_primary_changing: state.database().change.is_some(),
@@ -157,10 +163,14 @@ impl Work for TargetCheck {
 async fn check(options: &ArchiveOptions, owner: &mut Option<String>) -> Result<Option<BackupRepository>, BackupError> {
     let mut state = Arc::clone(&options.consensus.state().borrow());
     let is_primary = options.database.serving_epoch().is_some();
-    let mut known = known_target(&state)?;
+    let mut known = known_target(options, &state)?;
     if is_primary && known.is_none() {
         state = options.consensus.linearizable().await?;
-        known = known_target(&state)?;
+        known = known_target(options, &state)?;
+    }
+    // A new cluster's first target is set up first, so that a second name for the same place is noticed.
+    if known.is_none() && options.role == TargetRole::Second && state.known_target(TargetRole::First) == Ok(None) {
+        return Ok(None);
     }
     let cluster_key = &options.identity.cluster_key;
     let mut opened = match &known {
@@ -200,11 +210,12 @@ async fn check(options: &ArchiveOptions, owner: &mut Option<String>) -> Result<O
     let had_passphrase = known.is_some_and(|known| known.passphrase_fingerprint.is_some());
     let is_new = |repository: &BackupRepository| repository.has_passphrase() && !had_passphrase;
     if repository.is_none() {
+        options.target.check_not_in_use(&state, options.role).await?;
         reject_emptied_target(options).await?;
     }
     if repository.as_ref().is_none_or(is_new) {
         let known = options.target.adopt(user).await?;
-        options.consensus.propose(BACKUP_TARGET.put(&known)).await?;
+        options.consensus.propose(options.settings().known.put(&known)).await?;
         tracing::info!(
             target = options.target.location(),
             "the cluster uses this backup target from now on"
@@ -227,6 +238,7 @@ async fn reject_emptied_target(options: &ArchiveOptions) -> Result<(), BackupErr
     let slot = ArchiveSlot {
         client: &client,
         server: database.local(),
+        role: options.role,
     };
     if !slot.is_from_old_release().await? {
         return Ok(());
@@ -239,8 +251,8 @@ async fn reject_emptied_target(options: &ArchiveOptions) -> Result<(), BackupErr
     })
 }
 
-fn known_target(state: &ClusterState) -> Result<Option<KnownTarget>, BackupError> {
-    state.setting(&BACKUP_TARGET).map_err(BackupError::other)
+fn known_target(options: &ArchiveOptions, state: &ClusterState) -> Result<Option<KnownTarget>, BackupError> {
+    state.known_target(options.role).map_err(BackupError::other)
 }
 
 /// Continues this cluster's claim if it is unfinished, and makes the cluster state follow it. Returns the target's
@@ -251,7 +263,7 @@ async fn follow_claim(
     state: &ClusterState,
     user: TargetUser<'_>,
 ) -> Result<Option<String>, BackupError> {
-    let progress = state.backup_progress();
+    let progress = state.backup_progress(options.role);
     let is_own_target = progress.is_some_and(|progress| repository.id() == Some(&progress.target_id));
     let mut claim = match repository.read_claim(user.system_id).await {
         // A lifecycle rule may have taken the claim under which this cluster has been archiving.
@@ -262,7 +274,7 @@ async fn follow_claim(
     };
     if let Some(inherited) = claim.as_ref().and_then(|claim| inherit(state, claim, user.owner)) {
         repository.write_claim(user.system_id, &inherited).await?;
-        tracing::info!("took over the backups from the nodes that this cluster has given up");
+        tracing::info!("replaced a claim that was outdated, or was that of nodes which this cluster has given up");
         claim = Some(inherited);
     }
     if claim
@@ -273,24 +285,10 @@ async fn follow_claim(
         claim = repository.read_claim(user.system_id).await?;
     }
     let Some(claim) = claim else { return Ok(None) };
-    for command in ownership_commands(state, &claim, user.owner).map_err(BackupError::other)? {
+    for command in ownership::commands(state, &claim, user.owner).map_err(BackupError::other)? {
         options.consensus.propose(command).await?;
     }
     Ok(Some(claim.owner))
-}
-
-/// Returns the claim under this cluster's current name, if the stored one has a name from before a recovery. Nodes that
-/// were given up and start again then find that they are superseded.
-fn inherit(state: &ClusterState, claim: &Claim, owner: &str) -> Option<Claim> {
-    let unfinished = claim.owner.strip_suffix(&unfinished_owner(""));
-    if !is_former_incarnation(state, unfinished.unwrap_or(&claim.owner)) {
-        return None;
-    }
-    Some(Claim {
-        owner: unfinished.map_or_else(|| owner.to_owned(), |_| unfinished_owner(owner)),
-        is_explicit: claim.is_explicit || !state.is_copy(),
-        ..claim.clone()
-    })
 }
 
 async fn put_back_claim(repository: &BackupRepository, user: TargetUser<'_>) -> Result<Claim, BackupError> {
@@ -301,36 +299,4 @@ async fn put_back_claim(repository: &BackupRepository, user: TargetUser<'_>) -> 
     repository.write_claim(user.system_id, &claim).await?;
     tracing::warn!("the claim in the backup target was missing or unreadable, and has been put back");
     Ok(claim)
-}
-
-/// Returns the commands with which the cluster state follows the claim in the target.
-fn ownership_commands(state: &ClusterState, claim: &Claim, owner: &str) -> Result<Vec<Command>, SettingError> {
-    let mut commands = Vec::new();
-    if claim.owner == owner {
-        let hold = state.setting(&RESTORE_HOLD)?;
-        let ends_hold = hold.is_some_and(|hold| claim.released_hold == Some(hold.id));
-        if state.is_copy() && (claim.is_explicit || ends_hold) {
-            commands.push(UNCLAIMED.clear());
-        }
-        commands.extend(ends_hold.then(|| RESTORE_HOLD.clear()));
-        // From now on, a claim under a former name is an operator's decision for the other nodes.
-        commands.extend(
-            state
-                .setting(&FORMER_INCARNATIONS)?
-                .map(|_| FORMER_INCARNATIONS.clear()),
-        );
-    } else if supersedes(claim, state, owner) {
-        commands.push(UNCLAIMED.put(&Unclaimed::Superseded));
-    }
-    Ok(commands)
-}
-
-/// Returns whether `claim` shows that a copy has taken the place of this cluster, whose name is `owner`.
-pub(crate) fn supersedes(claim: &Claim, state: &ClusterState, owner: &str) -> bool {
-    let is_own = claim.owner == owner || claim.owner == unfinished_owner(owner);
-    let is_inherited = inherit(state, claim, owner).is_some();
-    let is_from_copy = cluster_id(&claim.owner) == cluster_id(owner) && !is_own && !is_inherited;
-    // Version 0.5 marked a copy only with its hold. One that it has released may be serving users.
-    let is_decisive = claim.is_explicit || state.is_held();
-    is_from_copy && is_decisive && !state.is_copy()
 }

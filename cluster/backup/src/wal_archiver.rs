@@ -47,7 +47,7 @@ pub(crate) fn start(
     let Some(database) = options.database.managed().cloned() else {
         return;
     };
-    let job = Job::new("WAL archiver")
+    let job = Job::new(options.role.pick("WAL archiver", "second WAL archiver"))
         .max_age(crate::MAX_UPLOAD_AGE)
         .only_while(database.primary_condition());
     let task = WalArchiver {
@@ -166,6 +166,7 @@ impl WalArchiver {
         ArchiveSlot {
             client,
             server: &self.server,
+            role: self.options.role,
         }
     }
 

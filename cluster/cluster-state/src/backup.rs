@@ -1,11 +1,33 @@
 //! What the cluster remembers about its backups. Each of these types is the value of a setting.
 
+use conclave_types::TargetRole;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::ClusterState;
 use crate::database::Lsn;
-use crate::settings::{BACKUP_PROGRESS, BACKUP_TARGET, BACKUP_VERIFICATION, secrets_key};
+use crate::settings::{self, Setting, secrets_key};
+
+/// The settings in which the cluster remembers one backup target.
+pub struct TargetSettings {
+    pub known: Setting<KnownTarget>,
+    pub progress: Setting<BackupProgress>,
+    pub verification: Setting<BackupVerification>,
+    pub prune_error: Setting<String>,
+    pub cleanup: Setting<BackupCleanup>,
+}
+
+impl TargetSettings {
+    pub fn of(role: TargetRole) -> Self {
+        Self {
+            known: role.pick(settings::BACKUP_TARGET, settings::SECOND_TARGET),
+            progress: role.pick(settings::BACKUP_PROGRESS, settings::SECOND_PROGRESS),
+            verification: role.pick(settings::BACKUP_VERIFICATION, settings::SECOND_VERIFICATION),
+            prune_error: role.pick(settings::BACKUP_PRUNE_ERROR, settings::SECOND_PRUNE_ERROR),
+            cleanup: role.pick(settings::BACKUP_CLEANUP, settings::SECOND_CLEANUP),
+        }
+    }
+}
 
 /// The cluster's backup target. A node writes only to a target that matches this.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,22 +151,44 @@ impl ClusterState {
         self.database().system_id.clone()
     }
 
-    /// Returns the progress of the backups of the current database in the current target.
-    pub fn backup_progress(&self) -> Option<BackupProgress> {
-        let progress = self.setting(&BACKUP_PROGRESS).ok()??;
+    /// Returns the target that the cluster uses in a role.
+    ///
+    /// # Errors
+    /// Fails if the setting cannot be decoded, which must not pass for having no target.
+    pub fn known_target(&self, role: TargetRole) -> Result<Option<KnownTarget>, settings::SettingError> {
+        self.setting(&TargetSettings::of(role).known)
+    }
+
+    /// Returns the role of the target with this ID.
+    pub fn target_role(&self, id: &str) -> Option<TargetRole> {
+        TargetRole::ALL
+            .into_iter()
+            .find(|role| self.is_backup_target(*role, id))
+    }
+
+    /// Returns the progress of the backups of the current database in a current target.
+    pub fn backup_progress(&self, role: TargetRole) -> Option<BackupProgress> {
+        let progress = self.setting(&TargetSettings::of(role).progress).ok()??;
         let is_external = self.database().system_id.is_none();
         let is_current_database = self.archive_id(is_external)? == progress.system_id;
-        (is_current_database && self.is_backup_target(&progress.target_id)).then_some(progress)
+        (is_current_database && self.is_backup_target(role, &progress.target_id)).then_some(progress)
     }
 
-    /// Returns the last trial restore from the current target.
-    pub fn backup_verification(&self) -> Option<BackupVerification> {
-        let verification = self.setting(&BACKUP_VERIFICATION).ok()??;
-        self.is_backup_target(&verification.target_id).then_some(verification)
+    /// Returns the latest time to which some target can restore everything.
+    pub fn recovery_point(&self) -> Option<Timestamp> {
+        let time_in = |role| Some(self.backup_progress(role)?.recovery_point?.time);
+        TargetRole::ALL.into_iter().filter_map(time_in).max()
     }
 
-    fn is_backup_target(&self, id: &str) -> bool {
-        matches!(self.setting(&BACKUP_TARGET), Ok(Some(target)) if target.id == id)
+    /// Returns the last trial restore from a current target.
+    pub fn backup_verification(&self, role: TargetRole) -> Option<BackupVerification> {
+        let verification = self.setting(&TargetSettings::of(role).verification).ok()??;
+        self.is_backup_target(role, &verification.target_id)
+            .then_some(verification)
+    }
+
+    fn is_backup_target(&self, role: TargetRole, id: &str) -> bool {
+        matches!(self.known_target(role), Ok(Some(target)) if target.id == id)
     }
 
     /// Returns the names of the settings that hold the encryption keys of secrets.

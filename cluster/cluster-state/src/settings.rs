@@ -117,6 +117,18 @@ pub const BACKUP_MARKER: Setting<u64> = Setting::new("backup.status.marker");
 pub const BACKUP_TIMELINE: Setting<u32> = Setting::new("backup.status.timeline");
 /// The latest request to remove archived files, with its outcome.
 pub const BACKUP_CLEANUP: Setting<BackupCleanup> = Setting::new("backup.status.cleanup");
+/// The second backup target that the cluster uses.
+pub const SECOND_TARGET: Setting<KnownTarget> = Setting::new("backup.second.target");
+/// How far the backups in the second target reach.
+pub const SECOND_PROGRESS: Setting<BackupProgress> = Setting::new("backup.status.second.progress");
+/// The latest trial restore from the second target.
+pub const SECOND_VERIFICATION: Setting<BackupVerification> = Setting::new("backup.status.second.verification");
+/// The error of the last attempt to remove old backups from the second target, until an attempt succeeds.
+pub const SECOND_PRUNE_ERROR: Setting<String> = Setting::new("backup.status.second.prune_error");
+/// The latest request to remove archived files from the second target, with its outcome.
+pub const SECOND_CLEANUP: Setting<BackupCleanup> = Setting::new("backup.status.second.cleanup");
+/// The highest epoch of a claim that the cluster has seen in any backup target.
+pub const CLAIM_EPOCH: Setting<i64> = Setting::new("backup.claim_epoch");
 /// The point from which the database was last restored.
 pub const RESTORE_ORIGIN: Setting<RestoreOrigin> = Setting::new("restore.origin");
 /// The hold of a restored cluster, until an operator releases it.
@@ -396,6 +408,12 @@ impl ClusterState {
             self.setting(&BACKUP_CLEANUP).err(),
             self.setting(&BACKUP_MARKER).err(),
             self.setting(&BACKUP_TIMELINE).err(),
+            self.setting(&SECOND_TARGET).err(),
+            self.setting(&SECOND_PROGRESS).err(),
+            self.setting(&SECOND_VERIFICATION).err(),
+            self.setting(&SECOND_PRUNE_ERROR).err(),
+            self.setting(&SECOND_CLEANUP).err(),
+            self.setting(&CLAIM_EPOCH).err(),
             self.setting(&RESTORE_ORIGIN).err(),
             self.setting(&RESTORE_HOLD).err(),
             self.setting(&UNCLAIMED).err(),

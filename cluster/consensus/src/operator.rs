@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use conclave_cluster_state::backup::{BackupCleanup, KnownTarget, RestoreHold, RestoreOrigin};
 use conclave_cluster_state::database::DatabaseState;
-use conclave_cluster_state::settings::{BACKUP_CLEANUP, BACKUP_TARGET, LEAVING_NODE, RESTORE_HOLD, RESTORE_ORIGIN};
+use conclave_cluster_state::settings::{
+    BACKUP_CLEANUP, BACKUP_TARGET, LEAVING_NODE, RESTORE_HOLD, RESTORE_ORIGIN, SECOND_CLEANUP, SECOND_TARGET,
+};
 use conclave_cluster_state::{ClusterState, DataNodes, NodeId, NodeRecord};
 use conclave_proto::operator::operator_client::OperatorClient;
 use conclave_proto::operator::operator_server::Operator;
@@ -73,6 +75,10 @@ pub struct Inspection {
     /// The latest request to remove archived files.
     #[serde(default)]
     pub backup_cleanup: Option<BackupCleanup>,
+    #[serde(default)]
+    pub second_target: Option<KnownTarget>,
+    #[serde(default)]
+    pub second_cleanup: Option<BackupCleanup>,
     /// The point from which the database was last restored.
     #[serde(default)]
     pub restore_origin: Option<RestoreOrigin>,
@@ -128,6 +134,8 @@ impl Inspection {
             // The status reports a setting that cannot be decoded.
             backup_target: state.setting(&BACKUP_TARGET).ok().flatten(),
             backup_cleanup: state.setting(&BACKUP_CLEANUP).ok().flatten(),
+            second_target: state.setting(&SECOND_TARGET).ok().flatten(),
+            second_cleanup: state.setting(&SECOND_CLEANUP).ok().flatten(),
             restore_origin: state.setting(&RESTORE_ORIGIN).ok().flatten(),
             is_failover_paused: Some(crate::is_failover_paused(state)),
             is_copy: state.is_copy(),

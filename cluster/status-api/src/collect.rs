@@ -171,9 +171,7 @@ impl StatusCollector {
             failover_paused: is_failover_paused(state),
             held: state.is_held(),
             unclaimed: state.is_copy(),
-            recovery_point: state
-                .backup_progress()
-                .and_then(|progress| Some(progress.recovery_point?.time)),
+            recovery_point: state.recovery_point(),
             upgrade: Some(UpgradeStatus::of(state)),
             leader: leader.and_then(|id| name_of(id).map(|name| LeaderStatus { id, name })),
             term: leadership.term,

@@ -1,6 +1,7 @@
 //! The problems of the cluster's backups. They concern no single node.
 
 use conclave_cluster_state::Hold;
+use conclave_types::TargetRole;
 
 use crate::details::ArchiveDetails;
 use crate::{Cause, CauseCode, ClusterStatus, NodeReport};
@@ -23,13 +24,23 @@ pub(crate) fn backup_problems(status: &ClusterStatus, hold: Option<Hold>) -> Vec
         // The backups are the responsibility of the cluster that has the claim.
         return problems;
     }
+    for role in TargetRole::ALL {
+        problems.extend(target_problems(status, role));
+    }
+    problems
+}
+
+fn target_problems(status: &ClusterStatus, role: TargetRole) -> Vec<Cause> {
+    // A node that is cut off from the others has outdated facts.
+    let is_current = |report: &&NodeReport| report.ready || report.name == status.answered_by;
+    let reports = status.reports().filter(is_current);
+    let archives: Vec<&ArchiveDetails> = reports.filter_map(|report| report.archive_of(role)).collect();
+    let subject = role.pick("cluster/backup", "cluster/second_backup");
+    let place = role.pick("", "in the second target, ");
+    let mut problems = Vec::new();
     for (code, check) in CHECKS {
-        // A node that is cut off from the others has outdated facts.
-        let reports = status
-            .reports()
-            .filter(|report| report.ready || report.name == status.answered_by);
-        let why = reports.filter_map(NodeReport::archive).find_map(check);
-        problems.extend(why.map(|why| Cause::new(code, "cluster/backup", why, None)));
+        let why = archives.iter().copied().find_map(check);
+        problems.extend(why.map(|why| Cause::new(code, subject, format!("{place}{why}"), None)));
     }
     problems
 }

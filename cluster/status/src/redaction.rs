@@ -128,7 +128,10 @@ fn redact_components(parts: &mut Components) {
     for unknown in parts.other.values_mut() {
         unknown.details = None;
     }
-    if let Some(archive) = details(&mut parts.archive) {
+    for archive in [&mut parts.archive, &mut parts.second_archive]
+        .into_iter()
+        .filter_map(details)
+    {
         redact_archive(archive);
     }
     if let Some(Optional::Enabled(messaging)) = details(&mut parts.broker) {

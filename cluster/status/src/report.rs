@@ -123,6 +123,8 @@ macro_rules! components {
 components! {
     /// The backups. It has no details unless a backup target is configured.
     archive: ArchiveDetails,
+    /// The backups in the second target. It is absent unless there is one.
+    second_archive: ArchiveDetails,
     /// RabbitMQ, and the pipeline for logs and events.
     broker: Optional<BrokerDetails>,
     /// The node's certificates.

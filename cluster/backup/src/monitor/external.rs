@@ -1,7 +1,6 @@
 //! Records the recovery point of a cluster whose database is external. It covers only the files and the keys.
 
 use conclave_cluster_state::backup::{BackupProgress, RecoveryPoint};
-use conclave_cluster_state::settings::BACKUP_PROGRESS;
 use tokio::time::Instant;
 
 use super::{MAX_LISTING_INTERVAL, MAX_MARKER_INTERVAL, Monitor, Term};
@@ -35,7 +34,12 @@ impl Monitor {
             return Ok(());
         };
         let newest = contents.inventory.oldest_first().pop();
-        let recorded = self.options.consensus.state().borrow().backup_progress();
+        let recorded = self
+            .options
+            .consensus
+            .state()
+            .borrow()
+            .backup_progress(self.options.role);
         let current = BackupProgress {
             target_id: repository.id().unwrap_or_default().to_owned(),
             system_id: system_id.to_owned(),
@@ -45,7 +49,8 @@ impl Monitor {
             max_lag_seconds: self.max_lag_seconds(),
         };
         if recorded.as_ref() != Some(&current) && self.options.database.serving_epoch().is_some() {
-            self.options.consensus.propose(BACKUP_PROGRESS.put(&current)).await?;
+            let command = self.options.settings().progress.put(&current);
+            self.options.consensus.propose(command).await?;
         }
         term.listed = Some((Instant::now(), newest.map(|backup| backup.end_lsn)));
         Ok(())

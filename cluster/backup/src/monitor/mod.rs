@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use conclave_cluster_state::backup::{BackupProgress, RecoveryPoint};
 use conclave_cluster_state::database::Lsn;
-use conclave_cluster_state::settings::BACKUP_PROGRESS;
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock};
 use conclave_status::details::{BackupDetails, WalArchiveDetails};
@@ -110,7 +109,7 @@ impl Work for MonitorJob {
 
 impl Monitor {
     pub(crate) fn start(self, tasks: &Tasks) {
-        let job = Job::new("backup monitor")
+        let job = Job::new(self.options.role.pick("backup monitor", "second backup monitor"))
             .every(POLL_INTERVAL)
             .min_delay(POLL_INTERVAL)
             .retry_after(MAX_MARKER_INTERVAL)
@@ -201,7 +200,12 @@ impl Monitor {
         status.needs_backup = status.gap.is_some() || is_outdated;
         self.status.send_replace(status);
 
-        let recorded = self.options.consensus.state().borrow().backup_progress();
+        let recorded = self
+            .options
+            .consensus
+            .state()
+            .borrow()
+            .backup_progress(self.options.role);
         let previous = recorded.as_ref().and_then(|recorded| recorded.recovery_point);
         let current = BackupProgress {
             target_id: repository.id().unwrap_or_default().to_owned(),
@@ -212,7 +216,8 @@ impl Monitor {
             max_lag_seconds: self.max_lag_seconds(),
         };
         if recorded.as_ref() != Some(&current) && self.options.database.serving_epoch().is_some() {
-            self.options.consensus.propose(BACKUP_PROGRESS.put(&current)).await?;
+            let command = self.options.settings().progress.put(&current);
+            self.options.consensus.propose(command).await?;
         }
         Ok(())
     }

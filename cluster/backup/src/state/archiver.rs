@@ -72,7 +72,7 @@ impl StateArchiver {
             status,
         };
         // The first round uploads all files.
-        let job = Job::new("state archiver")
+        let job = Job::new(options.role.pick("state archiver", "second state archiver"))
             .every(MAX_RETRY_DELAY)
             .backoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
             .max_age(crate::MAX_UPLOAD_AGE)

@@ -28,7 +28,7 @@ pub(crate) use kept_backups::KeptBackups;
 pub(crate) use keys::newest_keys;
 pub use keys::{ArchivedKeys, has_keys, read_keys, read_keys_until};
 pub use outdated::count_outdated;
-pub(crate) use repair::TargetChunks;
+pub(crate) use repair::{AnyTarget, TargetChunks};
 pub use repair::{ArchivedChunks, FileVerifier, incomplete_backup, latest_files};
 pub use replay::Snapshot;
 pub use restore::{ArchivedState, archived_until, fetch_files, state_at};

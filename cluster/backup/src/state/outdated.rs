@@ -68,7 +68,8 @@ pub async fn count_outdated(
     state: &ClusterState,
 ) -> Result<usize, BackupError> {
     // A recovery point enters the Raft log after every change that it includes.
-    let recovery_point = state.backup_progress().and_then(|progress| progress.recovery_point);
+    let role = repository.id().and_then(|id| state.target_role(id));
+    let recovery_point = role.and_then(|role| state.backup_progress(role)?.recovery_point);
     let reached = recovery_point.map(|point| point.time);
     let records = repository.records(system_id).await?;
     let until_reached = reached.and_then(|time| select_by_time(&records, Some(time)));

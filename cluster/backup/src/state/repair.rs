@@ -235,3 +235,21 @@ impl ChunkSource for TargetChunks {
         repository.chunk(&system_id, hash).await.map_err(read_error)
     }
 }
+
+/// The chunks in all targets. An error counts only if no target has the chunk.
+pub(crate) struct AnyTarget(pub(crate) Vec<TargetChunks>);
+
+#[async_trait::async_trait]
+impl ChunkSource for AnyTarget {
+    async fn chunk(&self, hash: ContentHash) -> Result<Option<Bytes>, FileSyncError> {
+        let mut result = Ok(None);
+        for target in &self.0 {
+            match target.chunk(hash).await {
+                Ok(Some(content)) => return Ok(Some(content)),
+                Ok(None) => {}
+                Err(error) => result = Err(error),
+            }
+        }
+        result
+    }
+}

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use conclave_backup::plan::Target;
 use conclave_backup::wal::{Segment, SegmentSize};
 use conclave_backup::{
-    BackupError, BackupRepository, Compression, CreateOptions, Manifest, RestoreOptions, RestoreSource, UnusableReason, create,
-    prune, recover,
+    BackupError, BackupRepository, Compression, CreateOptions, Manifest, RestoreOptions, RestoreSource, UnusableReason,
+    create, prune, recover,
 };
 use conclave_cluster_state::database::Lsn;
 use conclave_config::BackupSection;
@@ -412,7 +412,10 @@ async fn repository_is_owned_by_one_cluster() {
         UnusableReason::Damaged(_)
     ));
     assert_eq!(contents.incomplete, Vec::<String>::new());
-    let rejected = prune(&repository, system_id, "drill", KEEP_ONE).await.unwrap_err().to_string();
+    let rejected = prune(&repository, system_id, "drill", KEEP_ONE)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(
         rejected.contains("20990101T000000Z") && rejected.contains("newer conclave"),
         "{rejected}"

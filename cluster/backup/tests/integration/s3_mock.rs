@@ -267,6 +267,8 @@ async fn a_backup_in_cold_storage_is_neither_restored_nor_kept_in_place_of_a_rea
     let contents = repository.contents("7").await.unwrap();
     assert_eq!(Vec::from_iter(contents.inventory.backups.keys()), [ids[0]]);
     assert!(contents.unusable[ids[1]].to_string().contains("cold storage"));
-    let pruned = conclave_backup::prune(&repository, "7", "cluster", KEEP_ONE).await.unwrap();
+    let pruned = conclave_backup::prune(&repository, "7", "cluster", KEEP_ONE)
+        .await
+        .unwrap();
     assert_eq!(pruned.backups, [""; 0]);
 }

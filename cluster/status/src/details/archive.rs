@@ -1,6 +1,7 @@
 //! The details of the `archive` component.
 
 use conclave_cluster_state::database::Lsn;
+use conclave_types::TargetRole;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -103,6 +104,13 @@ pub struct BackupDetails {
     pub from_future: Vec<String>,
     /// The IDs of the backups that are damaged, lack an object, or are in cold storage.
     pub unreadable: Vec<String>,
+}
+
+impl crate::NodeReport {
+    /// Returns the details of one backup target, if the node or its cluster has that target.
+    pub fn archive_of(&self, role: TargetRole) -> Option<&ArchiveDetails> {
+        role.pick(self.archive(), self.second_archive())
+    }
 }
 
 impl ArchiveDetails {

@@ -45,7 +45,7 @@ impl RollingRestart {
     pub fn new_problems(&self, status: &ClusterStatus) -> String {
         // A change of the backup target is complete only when the last node has restarted.
         let errors = status.causes_from(Severity::Error);
-        let problems = errors.filter(|cause| !cause.what.ends_with("/archive"));
+        let problems = errors.filter(|cause| !cause.what.ends_with("archive"));
         // One user's request can raise this cause, and a restart is often its remedy.
         let problems = problems.filter(|cause| cause.code != crate::CauseCode::InternalErrors);
         describe(problems.filter(|cause| !self.known_problems.contains(&cause.what)))

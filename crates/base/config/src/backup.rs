@@ -2,7 +2,10 @@
 
 use std::path::PathBuf;
 
+use conclave_types::TargetRole;
 use serde::{Deserialize, Serialize};
+
+use crate::NodeConfig;
 
 /// The backup target. It must be the same on all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +43,21 @@ pub struct BackupSection {
     /// A cron expression in UTC for automatic trial restores on the primary's node. By default, there are none.
     #[serde(default)]
     pub verify_schedule: Option<String>,
+    /// A second target, which gets its own backups and archive. It shares the passphrase, schedules and retention.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second: Option<SecondTargetSection>,
+}
+
+/// The location of the second backup target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SecondTargetSection {
+    /// An absolute path that all nodes share, or `s3://bucket/prefix`.
+    pub target: String,
+    /// Settings for a second target in S3.
+    #[serde(default)]
+    pub s3: S3Section,
 }
 
 /// An S3-compatible store.
@@ -117,7 +135,32 @@ impl BackupSection {
             keep_weekly: None,
             keep_monthly: None,
             verify_schedule: None,
+            second: None,
         }
+    }
+
+    /// Returns the settings of one target, as if that were the only one.
+    fn of_target(&self, role: TargetRole) -> Option<Self> {
+        let mut section = self.clone();
+        let second = section.second.take();
+        if role == TargetRole::Second {
+            let second = second?;
+            section.target = second.target;
+            section.s3 = second.s3;
+        }
+        Some(section)
+    }
+
+    fn validate_second(&self) -> Result<(), String> {
+        let Some(second) = self.of_target(TargetRole::Second) else {
+            return Ok(());
+        };
+        let is_same_store = !self.target.starts_with("s3://") || second.s3.endpoint == self.s3.endpoint;
+        if is_same_store && second.target.trim_end_matches('/') == self.target.trim_end_matches('/') {
+            return Err("backup.second.target: must differ from backup.target".into());
+        }
+        let checked = second.validate();
+        checked.map_err(|error| error.replacen("backup.", "backup.second.", 1))
     }
 
     pub(crate) fn validate(&self) -> Result<(), String> {
@@ -129,6 +172,7 @@ impl BackupSection {
             return Err("backup.keep: must be at least 1".into());
         }
         check_absolute("backup.passphrase_file", self.passphrase_file.as_ref())?;
+        self.validate_second()?;
         match target.strip_prefix("s3://") {
             Some(rest) if rest.is_empty() || rest.starts_with('/') => {
                 Err(format!("backup.target: {target:?} has no bucket name"))
@@ -139,6 +183,13 @@ impl BackupSection {
                 "backup.target: {target:?} is neither an absolute path nor s3://bucket/prefix"
             )),
         }
+    }
+}
+
+impl NodeConfig {
+    /// Returns the settings of one backup target, if that is configured.
+    pub fn backup_target(&self, role: TargetRole) -> Option<BackupSection> {
+        self.backup.as_ref()?.of_target(role)
     }
 }
 

@@ -10,14 +10,14 @@ use crate::keys::is_within;
 use crate::load::{deserialize, read_text};
 use crate::{ConfigError, Key, NodeConfig, REMOVED_KEYS};
 
-/// These keys exclude or need each other, so a node takes all of them from one source.
+/// These keys of an `s3` section exclude or need each other, so a node takes all of them from one source.
 const S3_CREDENTIALS: [&str; 6] = [
-    "backup.s3.access_key_id",
-    "backup.s3.access_key_id_file",
-    "backup.s3.secret_access_key_file",
-    "backup.s3.session_token_file",
-    "backup.s3.use_role",
-    "backup.s3.metadata_endpoint",
+    "access_key_id",
+    "access_key_id_file",
+    "secret_access_key_file",
+    "session_token_file",
+    "use_role",
+    "metadata_endpoint",
 ];
 
 /// The origin of a key's effective value.
@@ -113,7 +113,10 @@ impl ConfigFile {
         if is_from_cluster(key) {
             return ValueSource::Cluster;
         }
-        let is_replaced = S3_CREDENTIALS.contains(&key) && S3_CREDENTIALS.into_iter().any(is_from_cluster);
+        let is_replaced = key.split_once(".s3.").is_some_and(|(section, name)| {
+            let is_stored = |credential: &&str| is_from_cluster(&format!("{section}.s3.{credential}"));
+            S3_CREDENTIALS.contains(&name) && S3_CREDENTIALS.iter().any(is_stored)
+        });
         if self.value(key).is_some() && (!is_replaced || self.overrides(key)) {
             return ValueSource::File;
         }
@@ -145,6 +148,9 @@ impl ConfigFile {
         // The cluster may store a schedule while only the other nodes' files name the target. The status reports that.
         if document["backup"].get("target").is_none() {
             remove_nested(&mut document, "backup");
+        }
+        if nested_value(&document, "backup.second.target").is_none() {
+            remove_nested(&mut document, "backup.second");
         }
         deserialize(&document)
     }

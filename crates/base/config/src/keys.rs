@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use crate::scope::{LIVE, MATCHING, NODE, RESTART, Scope};
 use crate::{
     Accounts, AgentsSection, BackupSection, ConsulSection, DatabaseSection, DrillsSection, ExternalDatabaseSection,
-    NodeConfig, NodeSection, Operations, Ports, Retention, S3Section, StatusApiSection, Testing, TlsSection, Uploads,
-    VirtualIpSection, WebhookSection, Workflows,
+    NodeConfig, NodeSection, Operations, Ports, Retention, S3Section, SecondTargetSection, StatusApiSection, Testing,
+    TlsSection, Uploads, VirtualIpSection, WebhookSection, Workflows,
 };
 
 /// The keys that an earlier release accepted. They are ignored, so that an upgraded node starts with its file.
@@ -338,6 +338,13 @@ declare_keys! {
         keep_weekly: LIVE.retention(),
         keep_monthly: LIVE.retention(),
         verify_schedule: LIVE,
+    }
+    sections: [s3, second],
+}
+
+declare_keys! {
+    SecondTargetSection {
+        target: LIVE => without_final_slash,
     }
     sections: [s3],
 }

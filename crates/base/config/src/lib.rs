@@ -18,7 +18,7 @@ mod scope;
 mod type_errors;
 mod virtual_ip;
 
-pub use backup::{BackupSection, S3Section};
+pub use backup::{BackupSection, S3Section, SecondTargetSection};
 pub use cluster::{ClusterValues, SettingsCopy, file_references, insert_nested, nested_value};
 pub use file::{ConfigFile, ValueSource};
 pub use host::Host;

@@ -16,6 +16,7 @@ mod operation;
 mod plugin;
 mod secret_url;
 mod size;
+mod target_role;
 mod webhook_format;
 
 pub use credential::Credential;
@@ -30,4 +31,5 @@ pub use operation::{OperationState, UnknownOperationState};
 pub use plugin::{Package, Wagon};
 pub use secret_url::{SecretUrl, mask_url_credentials};
 pub use size::format_size;
+pub use target_role::TargetRole;
 pub use webhook_format::WebhookFormat;

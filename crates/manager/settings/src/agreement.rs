@@ -138,7 +138,10 @@ mod tests {
         for key in retention_keys().filter(|key| is_long_term_retention(key)) {
             let values = |count: Option<u64>| ClusterValues::from_iter(count.map(|count| (key.clone(), json!(count))));
             let is_shortened = |old, new| shortened_retention(&nodes, &values(old), &values(new)).contains(key);
-            assert!(!is_shortened(None, Some(12)) && !is_shortened(Some(6), Some(12)), "{key}");
+            assert!(
+                !is_shortened(None, Some(12)) && !is_shortened(Some(6), Some(12)),
+                "{key}"
+            );
             assert!(is_shortened(Some(12), None) && is_shortened(Some(12), Some(0)), "{key}");
 
             let mut old_node = node(&[]);

@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use anyhow::{Context, Result};
 use conclave_config::{ConfigFile, Key, ValueSource};
+use conclave_types::TargetRole;
 
 use crate::{ClusterSettings, read_file};
 
@@ -29,7 +30,7 @@ pub fn is_reloaded_file(key: &str) -> bool {
 
 /// Returns whether a key says where the backups are, or how a node reaches them.
 pub fn is_target_access(key: &str) -> bool {
-    key == "backup.target" || key.starts_with("backup.s3.")
+    TargetRole::ALL.iter().any(|role| role.has_access_key(key))
 }
 
 /// Copies the selected cluster-wide keys whose effective value comes from a node's file.
@@ -40,11 +41,14 @@ pub fn import_from_file(
 ) -> Result<()> {
     let stored = settings.values.clone();
     // Another program renews these on each machine, so the target stays in the nodes' files.
-    let rotated = ["backup.s3.access_key_id_file", "backup.s3.session_token_file"];
-    let has_rotated_credentials = rotated.iter().any(|key| file.source(key, &stored) == ValueSource::File);
+    let has_rotated_credentials = |role: &TargetRole| {
+        let keys = ["access_key_id_file", "session_token_file"].map(|name| format!("{}.s3.{name}", role.section()));
+        keys.iter().any(|key| file.source(key, &stored) == ValueSource::File)
+    };
+    let local_targets: Vec<TargetRole> = TargetRole::ALL.into_iter().filter(has_rotated_credentials).collect();
     for key in Key::all().iter().filter(|key| key.scope.is_cluster) {
         let name = key.name.as_str();
-        let stays_local = file.overrides(name) || (has_rotated_credentials && is_target_access(name));
+        let stays_local = file.overrides(name) || local_targets.iter().any(|role| role.has_access_key(name));
         if let Some(value) = file.value(name)
             && file.source(name, &stored) == ValueSource::File
             && is_selected(name)

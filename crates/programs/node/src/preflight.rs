@@ -8,6 +8,7 @@ use conclave_consensus::identity_dir;
 use conclave_drill::DrillSchedule;
 use conclave_net::{NodeIdentity, PublicCertificate};
 use conclave_status_api::Webhook;
+use conclave_types::TargetRole;
 
 use crate::listeners::bind_advice;
 use crate::{backup, check_name};
@@ -36,11 +37,12 @@ impl Preflight {
 /// The message names the key.
 pub fn check_files(config: &NodeConfig) -> Result<()> {
     config.backup.as_ref().map(backup::schedules).transpose()?;
-    config
-        .backup
-        .as_ref()
-        .map(conclave_backup::BackupTarget::new)
-        .transpose()?;
+    for section in TargetRole::ALL
+        .into_iter()
+        .filter_map(|role| config.backup_target(role))
+    {
+        conclave_backup::BackupTarget::new(&section)?;
+    }
     if let Some(file) = &config.workflows.hooks_file {
         let invalid = |reason| anyhow::anyhow!("workflows.hooks_file: {}: {reason}", file.display());
         conclave_executor::check_hooks_file(file).map_err(invalid)?;

@@ -18,6 +18,7 @@ mod request;
 mod settings;
 pub mod stopped_node;
 pub mod target;
+mod target_choice;
 
 pub use kept_state::EMPTY_DATA_DIR_ADVICE;
 pub use keys::describe_skipped;

@@ -1,7 +1,6 @@
 //! The steps of a restore for a database that the nodes run. It is recovered in a working directory.
 
 use anyhow::{Context, Result, bail};
-use conclave_backup::plan::Target;
 use conclave_backup::state::Snapshot;
 use conclave_backup::{RecoveredServer, RestoreOptions, RestoreSource, RestoredDatabase};
 use conclave_cluster_state::database::Lsn;
@@ -65,11 +64,7 @@ impl Database for ManagedDatabase {
         if stopped.is_some() {
             check_replacement(restore)?;
         }
-        let target = match (request.to_time, request.to_lsn) {
-            (Some(time), _) => Target::Time(time),
-            (None, Some(lsn)) => Target::Lsn(lsn),
-            (None, None) => Target::Latest,
-        };
+        let target = request.recovery_target();
         let repository = restore.repository.clone();
         let own_database = stopped.and_then(|stopped| stopped.state().database().system_id.as_deref());
         let system_id = choose_database(&repository, request.database.clone(), own_database).await?;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use conclave_backup::{BackupRepository, state};
 use conclave_cluster_state::ClusterState;
-use conclave_cluster_state::settings::BACKUP_TARGET;
 use conclave_config::NodeConfig;
+use conclave_types::TargetRole;
 
 use crate::kept_state::{archived_state, other_owner, outdated_settings};
 use crate::stopped_node::{identity, open_database};
@@ -32,17 +32,29 @@ pub struct NewerData {
     pub needs_empty_data_dir: bool,
 }
 
-/// Compares the database, the files, the Consul keys and the cluster settings of a stopped node with its target.
+/// Compares the database, the files, the Consul keys and the cluster settings of a stopped node with its targets.
 ///
 /// # Errors
 /// Fails if the target or the node's database cannot be read in time.
 pub async fn compare_with_target(config: &NodeConfig, state: &ClusterState) -> Result<Comparison> {
-    let compared = tokio::time::timeout(COMPARISON_TIMEOUT, compare(config, state)).await;
-    compared.with_context(|| format!("reading the target took more than {COMPARISON_TIMEOUT:?}"))?
+    let compare_in_time = async |role| {
+        let compared = tokio::time::timeout(COMPARISON_TIMEOUT, compare(config, state, role)).await;
+        compared.with_context(|| format!("reading the target took more than {COMPARISON_TIMEOUT:?}"))?
+    };
+    let first = compare_in_time(TargetRole::First).await;
+    let second = compare_in_time(TargetRole::Second)
+        .await
+        .context("in the second backup target");
+    match (first, second) {
+        // Newer data decides even if the other target cannot be read.
+        (Ok(Comparison::Behind(newer)), _) | (_, Ok(Comparison::Behind(newer))) => Ok(Comparison::Behind(newer)),
+        (Err(error), _) | (_, Err(error)) => Err(error),
+        (Ok(Comparison::NoOwnTarget), comparison) | (comparison, _) => comparison,
+    }
 }
 
-async fn compare(config: &NodeConfig, state: &ClusterState) -> Result<Comparison> {
-    let Some(repository) = open_target(config, state).await? else {
+async fn compare(config: &NodeConfig, state: &ClusterState, role: TargetRole) -> Result<Comparison> {
+    let Some(repository) = open_target(config, state, role).await? else {
         return Ok(Comparison::NoOwnTarget);
     };
     let Some(system_id) = state.archive_id(config.external_database.is_some()) else {
@@ -78,13 +90,15 @@ async fn compare(config: &NodeConfig, state: &ClusterState) -> Result<Comparison
 }
 
 /// Opens the target that the cluster remembers, so that a share that is not mounted does not pass for an empty target.
-async fn open_target(config: &NodeConfig, state: &ClusterState) -> Result<Option<BackupRepository>> {
-    let repository = match state.setting(&BACKUP_TARGET)? {
-        None if config.backup.is_none() => return Ok(None),
-        None => configured_target(config)?.open().await?,
+async fn open_target(config: &NodeConfig, state: &ClusterState, role: TargetRole) -> Result<Option<BackupRepository>> {
+    let repository = match state.known_target(role)? {
+        None if config.backup_target(role).is_none() => return Ok(None),
+        None => configured_target(config, role)?.open().await?,
         Some(known) => {
             let cluster_key = identity(config)?.cluster_key;
-            configured_target(config)?.open_known(&known, &cluster_key).await?
+            configured_target(config, role)?
+                .open_known(&known, &cluster_key)
+                .await?
         }
     };
     Ok(Some(repository))

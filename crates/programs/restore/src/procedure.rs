@@ -5,21 +5,22 @@ use std::io::ErrorKind;
 use anyhow::{Context, Result, bail, ensure};
 use conclave_backup::BackupRepository;
 use conclave_backup::state::{self, Snapshot};
-use conclave_cluster_state::backup::RestoreHold;
-use conclave_cluster_state::settings::{BACKUP_CLEANUP, BACKUP_PROGRESS, BACKUP_PRUNE_ERROR, RESTORE_HOLD};
+use conclave_cluster_state::backup::{RestoreHold, TargetSettings};
+use conclave_cluster_state::settings::RESTORE_HOLD;
 use conclave_config::NodeConfig;
 use conclave_consensus::{IrreversibleStep, MemberResponses, RecoveredCluster, StepKind, StoppedNode, identity_dir};
 use conclave_net::{NetError, NodeIdentity};
 use conclave_node::{DataDirectoryLock, describe_undecryptable};
 use conclave_runtime::clock;
 use conclave_store::{AgentEndpoints, RecoveredStore};
+use conclave_types::TargetRole;
 
 use crate::external::ExternalDatabase;
 use crate::kept_state::other_owner;
 use crate::keys::{self, KeyArchive};
 use crate::managed::ManagedDatabase;
 use crate::stopped_node::{identity, lock_new_data_dir, lock_stopped_data_dir, salvage_state};
-use crate::target::configured_target;
+use crate::target_choice::choose_target;
 use crate::{DatabaseOutcome, Outcome, RestoreRequest, settings};
 
 /// A restore in progress.
@@ -27,6 +28,8 @@ pub(crate) struct Restore<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) request: &'a RestoreRequest,
     pub(crate) repository: BackupRepository,
+    /// The role of that repository in this node's configuration.
+    pub(crate) role: TargetRole,
     pub(crate) missing_files: Vec<String>,
     pub(crate) warnings: Vec<String>,
 }
@@ -80,10 +83,12 @@ struct Prepared {
 /// Fails if a node of the cluster runs, a confirmation is missing, or the backups lack something.
 pub async fn restore(config: &NodeConfig, request: &RestoreRequest) -> Result<Outcome> {
     settings::warn_about_ignored_target(request, config)?;
+    let (role, repository) = choose_target(config, request).await?;
     let restore = Restore {
         config,
         request,
-        repository: configured_target(config)?.open().await?,
+        repository,
+        role,
         missing_files: Vec::new(),
         warnings: Vec::new(),
     };
@@ -101,9 +106,11 @@ pub(crate) fn hold(stopped: &mut StoppedNode) -> Result<()> {
         since: clock::now(),
     };
     stopped.apply(RESTORE_HOLD.put(&hold))?;
-    stopped.apply(BACKUP_CLEANUP.clear())?;
-    stopped.apply(BACKUP_PROGRESS.clear())?;
-    stopped.apply(BACKUP_PRUNE_ERROR.clear())?;
+    for settings in TargetRole::ALL.map(TargetSettings::of) {
+        stopped.apply(settings.cleanup.clear())?;
+        stopped.apply(settings.progress.clear())?;
+        stopped.apply(settings.prune_error.clear())?;
+    }
     Ok(())
 }
 
@@ -143,7 +150,10 @@ impl Restore<'_> {
         let other_owner = other_owner(&self.repository, &source.system_id, stopped.state()).await?;
         let is_copy = stopped.state().is_copy();
         hold(&mut stopped)?;
+        settings::follow_file_roles(&self, &mut stopped)?;
         let cluster_settings = settings::for_restored_node(&self.request.config_file, &mut stopped)?;
+        self.warnings
+            .extend(settings::describe_unread_target(config, stopped.state()));
 
         let prepared = match self.prepare(&mut database, &source, &mut stopped).await {
             Ok(prepared) => prepared,

@@ -4,11 +4,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use conclave_backup::ProgressFn;
+use conclave_backup::plan::Target;
 use conclave_cluster_state::database::Lsn;
+use conclave_types::TargetRole;
 
 /// The options of `conclave backup restore`, which describes them.
 pub struct RestoreRequest {
     pub config_file: PathBuf,
+    pub target: Option<TargetRole>,
     pub to_time: Option<jiff::Timestamp>,
     pub to_lsn: Option<Lsn>,
     pub backup: Option<String>,
@@ -23,4 +26,14 @@ pub struct RestoreRequest {
     pub report: Arc<ProgressFn>,
     /// Shows a warning that cannot wait for the outcome.
     pub warn: fn(&str),
+}
+
+impl RestoreRequest {
+    pub(crate) fn recovery_target(&self) -> Target {
+        match (self.to_time, self.to_lsn) {
+            (Some(time), _) => Target::Time(time),
+            (None, Some(lsn)) => Target::Lsn(lsn),
+            (None, None) => Target::Latest,
+        }
+    }
 }

@@ -3,9 +3,10 @@
 use anyhow::{Result, bail};
 use conclave_backup::{BackupRepository, BackupTarget, Manifest};
 use conclave_config::NodeConfig;
+use conclave_types::TargetRole;
 
-/// Returns the target in a node's configuration.
-pub fn configured_target(config: &NodeConfig) -> Result<BackupTarget> {
+/// Returns a target in a node's configuration.
+pub fn configured_target(config: &NodeConfig, role: TargetRole) -> Result<BackupTarget> {
     // An account that cannot read the node's state would see an empty target instead of an error.
     let state = config.data_dir.join("raft");
     if let Err(error) = state.read_dir()
@@ -16,7 +17,10 @@ pub fn configured_target(config: &NodeConfig) -> Result<BackupTarget> {
             state.display()
         );
     }
-    let Some(backup) = &config.backup else {
+    let Some(backup) = &config.backup_target(role) else {
+        if role == TargetRole::Second {
+            bail!("no second backup target is configured: run `conclave backup configure --second TARGET`");
+        }
         bail!(
             "no backup target is configured: run `conclave backup configure`, or set `backup.target` in the \
              configuration file of a new machine (docs/operations/backup.md)"
@@ -40,7 +44,7 @@ async fn describe_database(repository: &BackupRepository, system_id: &str) -> St
     }
 }
 
-async fn newest_backup(repository: &BackupRepository, system_id: &str) -> Result<Option<Manifest>> {
+pub(crate) async fn newest_backup(repository: &BackupRepository, system_id: &str) -> Result<Option<Manifest>> {
     let backups = repository.base_backups(system_id).await?.inventory.backups;
     Ok(backups.into_values().max_by_key(|backup| backup.ended_at))
 }

@@ -1,7 +1,6 @@
 //! Carries out the requests of `conclave backup prune`, also while nothing can be written to the repository.
 
 use conclave_cluster_state::backup::{BackupCleanup, CleanupOutcome, CleanupScope};
-use conclave_cluster_state::settings::BACKUP_CLEANUP;
 
 use super::Backlog;
 use crate::BackupError;
@@ -14,7 +13,8 @@ impl Backlog {
         let consensus = self.context.options.consensus.clone();
         let state = consensus.state().borrow().clone();
         let epoch = self.context.options.database.serving_epoch();
-        let request = state.setting(&BACKUP_CLEANUP).map_err(BackupError::other)?;
+        let setting = self.context.options.settings().cleanup;
+        let request = state.setting(&setting).map_err(BackupError::other)?;
         let is_due = |request: &BackupCleanup| request.outcome.is_none() && Some(request.epoch) == epoch;
         let Some(mut request) = request.filter(is_due) else {
             return Ok(());
@@ -29,9 +29,7 @@ impl Backlog {
                 error: error.to_string(),
             },
         });
-        consensus
-            .propose(BACKUP_CLEANUP.put_if_unchanged(&state, &request))
-            .await?;
+        consensus.propose(setting.put_if_unchanged(&state, &request)).await?;
         Ok(())
     }
 

@@ -23,7 +23,7 @@ use crate::status_icons::{StatusIcon, node_status};
 use crate::visitor::Visitor;
 
 /// The components of a node and their labels, in order of importance.
-const COMPONENTS: [(&str, &str); 12] = [
+const COMPONENTS: [(&str, &str); 13] = [
     ("postgres", "PostgreSQL"),
     ("raft", "Raft"),
     ("files", "Files"),
@@ -34,6 +34,7 @@ const COMPONENTS: [(&str, &str); 12] = [
     ("disk", "Disk"),
     ("links", "Network"),
     ("archive", "Backups"),
+    ("second_archive", "Second backup target"),
     ("secrets", "Secrets"),
     ("certificate", "Certificate"),
 ];

@@ -6,9 +6,10 @@ use anyhow::{Result, ensure};
 use conclave_config::NodeConfig;
 use conclave_settings::sources::import_from_file;
 use conclave_status::ClusterStatus;
+use conclave_types::TargetRole;
 use serde_json::json;
 
-use super::target;
+use super::{RoleArgs, target};
 use crate::cluster::fetch_status;
 use crate::cluster::settings::{Change, ChangeArgs, TargetCheck};
 
@@ -27,6 +28,8 @@ pub(crate) struct ConfigureCommand {
     args: ChangeArgs,
     /// An absolute path that all nodes share, or `s3://bucket/prefix`.
     target: String,
+    #[command(flatten)]
+    role: RoleArgs,
     /// A cron expression in UTC [default: the current schedule, or daily at 02:00].
     #[arg(long)]
     schedule: Option<String>,
@@ -76,23 +79,33 @@ fn has_variable(name: &str) -> bool {
 }
 
 impl ConfigureCommand {
+    /// Returns the full name of one of the target's own keys.
+    fn key(&self, name: &str) -> String {
+        format!("{}.{name}", self.role.role().section())
+    }
+
     fn set_options(&self, change: &mut Change<'_>) -> Result<()> {
         let stored_schedule = change.settings.values.get("backup.schedule");
         let lacks_schedule = stored_schedule.is_none_or(|schedule| schedule.is_null());
         let schedule = self.schedule.as_deref().or(lacks_schedule.then_some(DEFAULT_SCHEDULE));
         let options = [
-            ("backup.target", json!(self.target)),
             ("backup.schedule", json!(schedule)),
             ("backup.verify_schedule", json!(self.verify_schedule)),
             ("backup.keep", json!(self.keep)),
             ("backup.keep_daily", json!(self.keep_daily)),
             ("backup.keep_weekly", json!(self.keep_weekly)),
             ("backup.keep_monthly", json!(self.keep_monthly)),
-            ("backup.s3.endpoint", json!(self.s3_endpoint)),
-            ("backup.s3.region", json!(self.s3_region)),
-            ("backup.s3.ca_file", json!(self.s3_ca_file)),
-            ("backup.s3.allow_http", json!(self.s3_allow_http.then_some(true))),
         ];
+        let target_options = [
+            ("target", json!(self.target)),
+            ("s3.endpoint", json!(self.s3_endpoint)),
+            ("s3.region", json!(self.s3_region)),
+            ("s3.ca_file", json!(self.s3_ca_file)),
+            ("s3.allow_http", json!(self.s3_allow_http.then_some(true))),
+        ];
+        for (name, value) in target_options.into_iter().filter(|(_, value)| !value.is_null()) {
+            change.set(&self.key(name), value)?;
+        }
         for (key, value) in options.into_iter().filter(|(_, value)| !value.is_null()) {
             change.set(key, value)?;
         }
@@ -107,7 +120,7 @@ impl ConfigureCommand {
             "session_token_file",
             "use_role",
         ];
-        let keys = names.map(|name| format!("backup.s3.{name}"));
+        let keys = names.map(|name| self.key(&format!("s3.{name}")));
         if !self.s3_use_role && !has_variable("AWS_ACCESS_KEY_ID") {
             ensure!(
                 keys.iter().any(|key| change.settings.values.contains_key(key)),
@@ -119,15 +132,21 @@ impl ConfigureCommand {
             change.unset(key)?;
         }
         if self.s3_use_role {
-            return change.set("backup.s3.use_role", json!(true));
+            return change.set(&self.key("s3.use_role"), json!(true));
         }
-        change.unset("backup.s3.metadata_endpoint")?;
+        change.unset(&self.key("s3.metadata_endpoint"))?;
         if has_variable("AWS_SESSION_TOKEN") {
             eprintln!("warning: these credentials are temporary; repeat this command before they expire");
-            change.set("backup.s3.session_token_file", json!("env:AWS_SESSION_TOKEN"))?;
+            change.set(&self.key("s3.session_token_file"), json!("env:AWS_SESSION_TOKEN"))?;
         }
-        change.set("backup.s3.access_key_id", json!(std::env::var("AWS_ACCESS_KEY_ID")?))?;
-        change.set("backup.s3.secret_access_key_file", json!("env:AWS_SECRET_ACCESS_KEY"))
+        change.set(
+            &self.key("s3.access_key_id"),
+            json!(std::env::var("AWS_ACCESS_KEY_ID")?),
+        )?;
+        change.set(
+            &self.key("s3.secret_access_key_file"),
+            json!("env:AWS_SECRET_ACCESS_KEY"),
+        )
     }
 
     /// Returns the passphrase if this command has generated it.
@@ -154,14 +173,15 @@ impl ConfigureCommand {
         let mut notes = change.wait(revision).await?;
         match change.target_check {
             TargetCheck::Unchanged => {}
-            TargetCheck::NewTarget => drop(target::adopt_configured_target(node).await?),
+            TargetCheck::NewTarget(role) => drop(target::adopt_configured_target(node, role).await?),
             TargetCheck::NewPassphrase => drop(target::adopt_configured_passphrase(node).await?),
         }
-        let status = wait_for_backup(&change.config).await?;
-        if !has_backup(&status) {
+        let role = self.role.role();
+        let status = wait_for_backup(&change.config, role).await?;
+        if !has_backup(&status, role) {
             notes.push("the first backup has not finished yet; `conclave status` shows its result".into());
         }
-        let mut archives = status.reports().filter_map(|report| report.archive());
+        let mut archives = status.reports().filter_map(|report| report.archive_of(role));
         let is_encrypted = archives.any(|archive| archive.encrypted == Some(true));
         if !is_encrypted {
             notes.push("an earlier version set this target up; to encrypt the backups, change to an empty one".into());
@@ -174,8 +194,13 @@ pub(super) async fn run(command: ConfigureCommand) -> Result<()> {
     let args = &command.args;
     let mut change = Change::begin(&args.node).await?;
     ensure!(
-        !change.file.overrides("backup.target") && !change.file.overrides(PASSPHRASE_KEY),
+        !change.file.overrides(&command.key("target")) && !change.file.overrides(PASSPHRASE_KEY),
         "this node ignores the cluster's backup settings: remove them from its `local_overrides`, or use another node"
+    );
+    let role = command.role.role();
+    ensure!(
+        role == TargetRole::First || change.config.backup.is_some(),
+        "--second: the cluster has no first target yet; omit this option"
     );
     import_from_file(&mut change.settings, &change.file, |key| key.starts_with("backup."))?;
     command.set_options(&mut change)?;
@@ -184,7 +209,7 @@ pub(super) async fn run(command: ConfigureCommand) -> Result<()> {
     }
     let passphrase = command.set_passphrase(&mut change)?;
     if command.change_target {
-        change.target_check = TargetCheck::NewTarget;
+        change.target_check = TargetCheck::NewTarget(role);
     } else if command.change_passphrase {
         change.target_check = TargetCheck::NewPassphrase;
     }
@@ -207,7 +232,9 @@ pub(super) async fn run(command: ConfigureCommand) -> Result<()> {
     }
     let (is_encrypted, mut notes) = activated?;
     let is_passphrase_given = command.passphrase_file.is_some() || has_variable(PASSPHRASE_VARIABLE);
-    if is_encrypted && passphrase.is_none() && !is_passphrase_given {
+    if role == TargetRole::Second && passphrase.is_none() {
+        notes.push("both targets have the same passphrase".into());
+    } else if is_encrypted && passphrase.is_none() && !is_passphrase_given {
         // An interrupted run may have stored a generated passphrase without showing it.
         notes.push("a restore needs the earlier passphrase; if you do not have it, add --change-passphrase".into());
     }
@@ -227,13 +254,13 @@ pub(super) async fn run(command: ConfigureCommand) -> Result<()> {
     Ok(())
 }
 
-fn has_backup(status: &ClusterStatus) -> bool {
-    let mut archives = status.reports().filter_map(|report| report.archive());
+fn has_backup(status: &ClusterStatus, role: TargetRole) -> bool {
+    let mut archives = status.reports().filter_map(|report| report.archive_of(role));
     archives.any(|archive| archive.backup.count.is_some_and(|count| count > 0))
 }
 
 /// Waits until every running node can use the target, and for a limited time until it has a backup.
-async fn wait_for_backup(config: &NodeConfig) -> Result<ClusterStatus> {
+async fn wait_for_backup(config: &NodeConfig, role: TargetRole) -> Result<ClusterStatus> {
     let started = Instant::now();
     let mut last_without_errors = started;
     loop {
@@ -241,14 +268,16 @@ async fn wait_for_backup(config: &NodeConfig) -> Result<ClusterStatus> {
         let mut errors = Vec::new();
         let mut is_checked = true;
         for report in status.reports() {
-            let Some(archive) = report.archive() else { continue };
+            let Some(archive) = report.archive_of(role) else {
+                continue;
+            };
             let error = archive.target_error.as_ref().or(archive.backup.error.as_ref());
             errors.extend(error.map(|error| format!("{}: {error}", report.name)));
             is_checked &= archive.encrypted.is_some();
         }
         if errors.is_empty() {
             let is_late = started.elapsed() > FIRST_BACKUP_TIMEOUT;
-            if is_checked && (is_late || has_backup(&status)) {
+            if is_checked && (is_late || has_backup(&status, role)) {
                 return Ok(status);
             }
             ensure!(

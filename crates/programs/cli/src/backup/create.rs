@@ -9,6 +9,7 @@ use conclave_filesync::{FileIntegrity, FilesClient};
 use conclave_runtime::clock;
 use conclave_status::ClusterStatus;
 use conclave_status::details::ArchiveDetails;
+use conclave_types::TargetRole;
 use serde_json::json;
 
 use super::local_cluster::LocalCluster;
@@ -23,27 +24,27 @@ const ERROR_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[expect(clippy::disallowed_methods, reason = "a backup without files needs no check of them")]
-pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool) -> Result<()> {
+pub(super) async fn run(node: &NodeArgs, role: TargetRole, keep: Option<u64>, verify: bool) -> Result<()> {
     let config = node.load()?;
-    let target = configured_target(&config)?;
+    let target = configured_target(&config, role)?;
     let mut local = LocalCluster::running(node).await?;
-    if local.target.is_none() {
+    if local.target(role).is_none() {
         let status = fetch_status(&config).await?;
-        let mut archives = status.reports().filter_map(|report| report.archive());
+        let mut archives = status.reports().filter_map(|report| report.archive_of(role));
         // The node knows whether an empty target is a share that is not mounted.
         if let Some(error) = archives.find_map(|archive| archive.target_error.as_ref())
             && target.open().await?.databases().await?.is_empty()
         {
             bail!("{error}");
         }
-        local.remember(target.adopt(local.user()?).await?).await?;
+        local.remember(role, target.adopt(local.user()?).await?).await?;
     }
-    let repository = local.open(&target).await?;
-    wait_until_open(&config, &local, &repository).await?;
+    let repository = local.open(&target, role).await?;
+    wait_until_open(&config, role, &local, &repository).await?;
     let manifest = if config.external_database.is_some() {
-        back_up_files(node, &config, &local, &repository).await?
+        back_up_files(node, &config, role, &local, &repository).await?
     } else {
-        let mut options = conclave_node::backup_options(&config, &local.identity, &fetch_state(node).await?)?;
+        let mut options = conclave_node::backup_options(&config, &local.identity, &fetch_state(node).await?, role)?;
         options.verify = verify;
         conclave_backup::create(&repository, &options).await?
     };
@@ -52,7 +53,7 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool) -> Res
         FileIntegrity::Intact(intact) => intact,
         FileIntegrity::Lost(lost) => bail!(state::incomplete_backup(&manifest, &lost)),
     };
-    let has_files = !manifest.has_database() || wait_for_files(&config, &repository, &manifest).await?;
+    let has_files = !manifest.has_database() || wait_for_files(&config, role, &repository, &manifest).await?;
     ensure_on_latest_timeline(&repository, &manifest).await?;
     if verify && has_files {
         let files = state::latest_files(&repository, &manifest.system_id).await?;
@@ -86,14 +87,19 @@ pub(super) async fn run(node: &NodeArgs, keep: Option<u64>, verify: bool) -> Res
         "backup {} is complete{verified}: {size}\n{contents}{removed}",
         manifest.id
     );
-    wait_until_counted(&config).await;
+    wait_until_counted(&config, role).await;
     node.print_result(&value, &text);
     Ok(())
 }
 
 /// Waits until the primary's node has compared the target with its WAL, because it may have to move to another
 /// timeline. A repository that belongs to another cluster is rejected before anything is copied.
-async fn wait_until_open(config: &NodeConfig, local: &LocalCluster, repository: &BackupRepository) -> Result<()> {
+async fn wait_until_open(
+    config: &NodeConfig,
+    role: TargetRole,
+    local: &LocalCluster,
+    repository: &BackupRepository,
+) -> Result<()> {
     let system_id = local.user()?.system_id;
     let deadline = Instant::now() + ERROR_TIMEOUT;
     loop {
@@ -101,7 +107,7 @@ async fn wait_until_open(config: &NodeConfig, local: &LocalCluster, repository: 
             .claim_unless_copy(system_id, &local.incarnation, local.is_copy)
             .await;
         let is_pending = match &claimed {
-            Ok(()) if config.external_database.is_none() => is_opening(config).await,
+            Ok(()) if config.external_database.is_none() => is_opening(config, role).await,
             Err(BackupError::UnfinishedClaim) => true,
             Err(BackupError::Claimed { owner, .. }) => local.former_incarnations.contains(owner),
             _ => false,
@@ -113,9 +119,12 @@ async fn wait_until_open(config: &NodeConfig, local: &LocalCluster, repository: 
     }
 }
 
-async fn is_opening(config: &NodeConfig) -> bool {
+async fn is_opening(config: &NodeConfig, role: TargetRole) -> bool {
     // A later step reports a status that is unavailable.
-    let archive = fetch_status(config).await.ok().as_ref().and_then(primary_archive);
+    let archive = fetch_status(config)
+        .await
+        .ok()
+        .and_then(|status| primary_archive(&status, role));
     archive.is_none_or(|archive| archive.files.is_some() && !archive.wal.active)
 }
 
@@ -135,6 +144,7 @@ async fn ensure_on_latest_timeline(repository: &BackupRepository, backup: &Manif
 async fn back_up_files(
     node: &NodeArgs,
     config: &NodeConfig,
+    role: TargetRole,
     local: &LocalCluster,
     repository: &BackupRepository,
 ) -> Result<Manifest> {
@@ -146,12 +156,12 @@ async fn back_up_files(
     let admin = local.admin()?;
     let state = fetch_state(node).await?;
     let propose = |command| admin.propose(command);
-    Ok(backup.create(&state, propose, || leader_problem(config)).await?)
+    Ok(backup.create(&state, propose, || leader_problem(config, role)).await?)
 }
 
 /// Returns the reason why the leader does not archive files.
-async fn leader_problem(config: &NodeConfig) -> Option<String> {
-    match fetch_status(config).await.map(|status| primary_archive(&status)) {
+async fn leader_problem(config: &NodeConfig, role: TargetRole) -> Option<String> {
+    match fetch_status(config).await.map(|status| primary_archive(&status, role)) {
         Ok(Some(archive)) if archive.files.is_none() => Some("the leader has no `backup` section".to_owned()),
         Ok(Some(archive)) => archive.archiving_error().map(str::to_owned),
         Ok(None) => Some("the leader is not responding".to_owned()),
@@ -195,10 +205,10 @@ fn describe_contents(manifest: &Manifest, has_files: bool, has_keys: bool) -> &'
 }
 
 /// Waits until the status no longer reports `no_base_backup`. The backup is complete even if the status is unavailable.
-async fn wait_until_counted(config: &NodeConfig) {
+async fn wait_until_counted(config: &NodeConfig, role: TargetRole) {
     let deadline = Instant::now() + STATUS_TIMEOUT;
     while let Ok(status) = fetch_status(config).await {
-        let count = primary_archive(&status).and_then(|archive| archive.backup.count);
+        let count = primary_archive(&status, role).and_then(|archive| archive.backup.count);
         if count != Some(0) || Instant::now() >= deadline {
             return;
         }
@@ -207,12 +217,17 @@ async fn wait_until_counted(config: &NodeConfig) {
 }
 
 /// Waits until the files are archived up to the end of a backup. Returns false if the primary's node archives none.
-async fn wait_for_files(config: &NodeConfig, repository: &BackupRepository, manifest: &Manifest) -> Result<bool> {
+async fn wait_for_files(
+    config: &NodeConfig,
+    role: TargetRole,
+    repository: &BackupRepository,
+    manifest: &Manifest,
+) -> Result<bool> {
     let end = (manifest.timeline, manifest.last_segment().end());
     let mut last_healthy_at = Instant::now();
     loop {
         let is_archived = state::archived_until(repository, &manifest.system_id).await? >= Some(end);
-        let problem = match fetch_status(config).await.map(|status| primary_archive(&status)) {
+        let problem = match fetch_status(config).await.map(|status| primary_archive(&status, role)) {
             Ok(Some(archive)) if archive.files.is_none() => return Ok(is_archived),
             Ok(Some(archive)) => archive.archiving_error().map(str::to_owned),
             Ok(None) => Some("the primary's node is not responding".to_owned()),
@@ -233,8 +248,8 @@ async fn wait_for_files(config: &NodeConfig, repository: &BackupRepository, mani
     }
 }
 
-/// Returns the details of the `archive` component of the primary's node.
-fn primary_archive(status: &ClusterStatus) -> Option<ArchiveDetails> {
+/// Returns the details of a target, as the primary's node reports them.
+fn primary_archive(status: &ClusterStatus, role: TargetRole) -> Option<ArchiveDetails> {
     let report = status.archiving_node()?;
-    Some(report.archive().cloned().unwrap_or_default())
+    Some(report.archive_of(role).cloned().unwrap_or_default())
 }

@@ -3,14 +3,15 @@
 use anyhow::Result;
 use conclave_backup::plan::Inventory;
 use conclave_backup::{RepositoryContents, state};
+use conclave_types::TargetRole;
 use serde_json::{Value, json};
 
 use super::{configured_target, manifest_json};
 use crate::cluster::NodeArgs;
 
-pub(super) async fn run(node: &NodeArgs) -> Result<()> {
+pub(super) async fn run(node: &NodeArgs, role: TargetRole) -> Result<()> {
     let config = node.load()?;
-    let repository = configured_target(&config)?.open().await?;
+    let repository = configured_target(&config, role)?.open().await?;
     let mut databases = Vec::new();
     let mut lines = Vec::new();
     for system_id in repository.databases().await? {
@@ -62,7 +63,7 @@ pub(super) async fn run(node: &NodeArgs) -> Result<()> {
         let negation = if repository.is_encrypted() { "" } else { "not " };
         lines.push(format!("the target is {negation}encrypted"));
     }
-    let target = config.backup.as_ref().map(|backup| backup.target.as_str());
+    let target = config.backup_target(role).map(|backup| backup.target);
     let value = json!({"target": target, "encrypted": repository.is_encrypted(), "databases": databases});
     node.print_result(&value, &lines.join("\n"));
     Ok(())
@@ -92,7 +93,9 @@ fn describe(system_id: &str, contents: &RepositoryContents, lines: &mut Vec<Stri
         describe_file_backups(system_id, contents, lines);
     }
     for id in &contents.inventory.long_term {
-        lines.push(format!("{id:<20} is a long-term backup, which restores only its own time"));
+        lines.push(format!(
+            "{id:<20} is a long-term backup, which restores only its own time"
+        ));
     }
     for (id, reason) in &contents.unusable {
         lines.push(format!("{id:<20} cannot be used: {reason}"));

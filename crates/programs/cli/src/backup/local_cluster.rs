@@ -1,13 +1,14 @@
 //! What the backup commands need to know about this node's cluster.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use conclave_backup::{BackupRepository, BackupTarget, TargetUser};
-use conclave_cluster_state::backup::{KnownTarget, RestoreHold, RestoreOrigin, external_archive_id};
+use conclave_cluster_state::backup::{KnownTarget, RestoreHold, RestoreOrigin, TargetSettings, external_archive_id};
 use conclave_cluster_state::database::DatabaseState;
-use conclave_cluster_state::settings::{BACKUP_TARGET, FORMER_INCARNATIONS, RESTORE_HOLD, RESTORE_ORIGIN};
+use conclave_cluster_state::settings::{FORMER_INCARNATIONS, RESTORE_HOLD, RESTORE_ORIGIN};
 use conclave_config::NodeConfig;
 use conclave_consensus::{AdminClient, cluster_incarnation};
 use conclave_net::NodeIdentity;
+use conclave_types::TargetRole;
 
 use crate::cluster::{NodeArgs, identity, lock_stopped_data_dir};
 
@@ -18,7 +19,8 @@ pub(super) struct LocalCluster {
     /// Its names from before a recovery, under which it may still own them.
     pub(super) former_incarnations: Vec<String>,
     pub(super) system_id: Option<String>,
-    pub(super) target: Option<KnownTarget>,
+    first_target: Option<KnownTarget>,
+    second_target: Option<KnownTarget>,
     pub(super) hold: Option<RestoreHold>,
     /// Whether the cluster is a copy that no operator has claimed.
     pub(super) is_copy: bool,
@@ -51,7 +53,8 @@ impl LocalCluster {
             origin: inspection.restore_origin,
             timeline: timeline(&inspection.database),
             system_id: external_id.or(inspection.database.system_id),
-            target: inspection.backup_target,
+            first_target: inspection.backup_target,
+            second_target: inspection.second_target,
             hold: inspection.restore_hold,
             is_copy: inspection.is_copy,
             is_superseded: inspection.is_superseded,
@@ -78,12 +81,17 @@ impl LocalCluster {
             origin: state.setting(&RESTORE_ORIGIN)?,
             timeline: timeline(state.database()),
             system_id: state.archive_id(config.external_database.is_some()),
-            target: state.setting(&BACKUP_TARGET)?,
+            first_target: state.known_target(TargetRole::First)?,
+            second_target: state.known_target(TargetRole::Second)?,
             hold: state.setting(&RESTORE_HOLD)?,
             is_copy: state.is_copy(),
             is_superseded: state.is_superseded(),
             admin: None,
         })
+    }
+
+    pub(super) fn target(&self, role: TargetRole) -> Option<&KnownTarget> {
+        role.pick(&self.first_target, &self.second_target).as_ref()
     }
 
     pub(super) fn is_held(&self) -> bool {
@@ -104,17 +112,29 @@ impl LocalCluster {
     }
 
     /// Opens a target if it is the cluster's, or if the cluster has none.
-    pub(super) async fn open(&self, target: &BackupTarget) -> Result<BackupRepository> {
-        Ok(match &self.target {
+    pub(super) async fn open(&self, target: &BackupTarget, role: TargetRole) -> Result<BackupRepository> {
+        Ok(match self.target(role) {
             Some(known) => target.open_known(known, &self.identity.cluster_key).await?,
             None => target.open().await?,
         })
     }
 
-    /// Makes the cluster remember a target.
-    pub(super) async fn remember(&mut self, target: KnownTarget) -> Result<()> {
-        self.admin()?.propose(BACKUP_TARGET.put(&target)).await?;
-        self.target = Some(target);
-        Ok(())
+    /// Makes the cluster remember a target. Returns whether that is a change.
+    pub(super) async fn remember(&mut self, role: TargetRole, target: KnownTarget) -> Result<bool> {
+        let is_other = self.target(role.other()).is_some_and(|other| other.id == target.id);
+        ensure!(
+            !is_other,
+            "this is the cluster's other target, or a copy of that: choose an empty one"
+        );
+        // The sealed key differs each time that it is encrypted.
+        let is_same = |known: &KnownTarget| {
+            known.id == target.id && known.passphrase_fingerprint == target.passphrase_fingerprint
+        };
+        let is_changed = !self.target(role).is_some_and(is_same);
+        self.admin()?
+            .propose(TargetSettings::of(role).known.put(&target))
+            .await?;
+        *role.pick(&mut self.first_target, &mut self.second_target) = Some(target);
+        Ok(is_changed)
     }
 }

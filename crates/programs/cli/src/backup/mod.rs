@@ -23,6 +23,7 @@ use clap::Subcommand;
 use conclave_backup::{Manifest, Pruned, RetentionPolicy};
 use conclave_config::NodeConfig;
 use conclave_restore::target::{choose_database, configured_target};
+use conclave_types::TargetRole;
 use serde_json::{Value, json};
 
 use crate::cluster::NodeArgs;
@@ -31,6 +32,31 @@ pub(crate) use hold::describe as describe_held_work;
 
 pub(crate) const CLAIM_ADVICE: &str = "this cluster is a copy: it only reads the backups, and leaves the virtual IP, \
     the agents and the cluster's webhooks to its original. If that is permanently gone, run `conclave backup claim`";
+
+/// Selects the target of a command.
+#[derive(clap::Args, Clone, Copy)]
+pub(crate) struct RoleArgs {
+    /// Use the second backup target.
+    #[arg(long)]
+    second: bool,
+}
+
+impl RoleArgs {
+    fn role(self) -> TargetRole {
+        match self.second {
+            true => TargetRole::Second,
+            false => TargetRole::First,
+        }
+    }
+}
+
+#[derive(clap::Args)]
+pub(crate) struct TargetArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(flatten)]
+    target: RoleArgs,
+}
 
 #[derive(Subcommand)]
 pub(crate) enum BackupCommand {
@@ -49,6 +75,8 @@ pub(crate) enum BackupCommand {
     Create {
         #[command(flatten)]
         node: NodeArgs,
+        #[command(flatten)]
+        target: RoleArgs,
         /// Afterwards, keep only this many of the newest backups, their WAL, and the long-term backups.
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         keep: Option<u64>,
@@ -57,7 +85,7 @@ pub(crate) enum BackupCommand {
         no_verify: bool,
     },
     /// List the backups, the archived WAL and the time range of each timeline.
-    List(NodeArgs),
+    List(TargetArgs),
     /// Prove that a backup can be restored, with a trial restore that changes nothing.
     ///
     /// It recovers the database to the latest archived point in a temporary directory, checks the contents of all
@@ -87,38 +115,39 @@ pub(crate) enum BackupCommand {
     #[command(subcommand)]
     Hold(hold::HoldCommand),
     /// Check that this node can use its backup target, and name the features that the target lacks.
-    Check(NodeArgs),
+    Check(TargetArgs),
     /// Make the target in this node's configuration the cluster's target.
     ///
     /// Change `backup.target` on all nodes first. Afterwards, run `conclave cluster restart --rolling` and
     /// `conclave backup create`. The previous target is not changed.
-    ChangeTarget(NodeArgs),
-    /// Make the content of this node's `backup.passphrase_file` the passphrase of all backups in the target.
+    ChangeTarget(TargetArgs),
+    /// Make the content of this node's `backup.passphrase_file` the passphrase of all backups in both targets.
     ///
     /// Change the file on all nodes first. The previous passphrase is not needed.
     ChangePassphrase(NodeArgs),
     /// Make the cluster forget its backup target, after the `backup` section has been removed from all nodes.
-    Disable(NodeArgs),
+    Disable(TargetArgs),
 }
 
 pub(crate) async fn run(command: BackupCommand) -> Result<ExitCode> {
     match command {
         BackupCommand::Create {
             node,
+            target,
             keep,
             no_verify,
-        } => create::run(&node, keep, !no_verify).await?,
+        } => create::run(&node, target.role(), keep, !no_verify).await?,
         BackupCommand::Configure(command) => configure::run(*command).await?,
-        BackupCommand::List(node) => list::run(&node).await?,
+        BackupCommand::List(args) => list::run(&args.node, args.target.role()).await?,
         BackupCommand::Prune(command) => prune::run(command).await?,
         BackupCommand::Claim(command) => claim::run(command).await?,
         BackupCommand::Verify(command) => verify::run(command).await?,
         BackupCommand::Restore(command) => restore::run(command).await?,
         BackupCommand::Hold(command) => hold::run(command).await?,
-        BackupCommand::Check(node) => target::check(&node).await?,
-        BackupCommand::ChangeTarget(node) => target::change_target(&node).await?,
+        BackupCommand::Check(args) => target::check(&args.node, args.target.role()).await?,
+        BackupCommand::ChangeTarget(args) => target::change_target(&args.node, args.target.role()).await?,
         BackupCommand::ChangePassphrase(node) => target::change_passphrase(&node).await?,
-        BackupCommand::Disable(node) => target::disable(&node).await?,
+        BackupCommand::Disable(args) => target::disable(&args.node, args.target.role()).await?,
     }
     Ok(ExitCode::SUCCESS)
 }

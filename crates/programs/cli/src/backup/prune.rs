@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_backup::RetentionPolicy;
-use conclave_cluster_state::backup::{BackupCleanup, CleanupOutcome, CleanupScope};
-use conclave_cluster_state::settings::BACKUP_CLEANUP;
+use conclave_cluster_state::backup::{BackupCleanup, CleanupOutcome, CleanupScope, TargetSettings};
 use conclave_consensus::{AdminClient, Inspection};
+use conclave_types::TargetRole;
 use serde_json::json;
 
 use super::local_cluster::LocalCluster;
-use super::{choose_database, configured_target, describe_pruned, retention_policy};
+use super::{RoleArgs, choose_database, configured_target, describe_pruned, retention_policy};
 use crate::cluster::{NodeArgs, fetch_status};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -22,6 +22,8 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1800);
 pub(crate) struct PruneCommand {
     #[command(flatten)]
     node: NodeArgs,
+    #[command(flatten)]
+    target: RoleArgs,
     /// Number of newest backups to keep.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..), required_unless_present = "delete_all_backups")]
     keep: Option<u64>,
@@ -56,9 +58,10 @@ pub(super) async fn run(command: PruneCommand) -> Result<()> {
     let scope = command.scope();
     let node = &command.node;
     let config = node.load()?;
-    let target = configured_target(&config)?;
+    let role = command.target.role();
+    let target = configured_target(&config, role)?;
     let local = LocalCluster::read(node, &config).await?;
-    let repository = local.open(&target).await?;
+    let repository = local.open(&target, role).await?;
     let system_id = choose_database(&repository, command.database, local.system_id.as_deref()).await?;
     let is_own_database = local.system_id.as_ref() == Some(&system_id);
     let admin = local.admin.as_ref().filter(|_| is_own_database);
@@ -86,7 +89,7 @@ pub(super) async fn run(command: PruneCommand) -> Result<()> {
     };
     let chunks = match admin {
         Some(admin) => {
-            let cleaned = clean_up(admin, scope).await;
+            let cleaned = clean_up(admin, role, scope).await;
             cleaned.with_context(|| format!("{removed}, but failed to remove archived files"))?
         }
         None => None,
@@ -99,7 +102,10 @@ pub(super) async fn run(command: PruneCommand) -> Result<()> {
         None => {}
     }
     if scope != CleanupScope::Unused {
-        lines.push("run `conclave backup create` now".into());
+        lines.push(format!(
+            "run `conclave backup create{}` now",
+            role.pick("", " --second")
+        ));
     }
     let mut value = serde_json::to_value(&pruned)?;
     value["chunks"] = json!(chunks);
@@ -120,20 +126,22 @@ fn epoch(inspection: &Inspection) -> u64 {
 }
 
 /// Lets the primary's node remove archived files. Returns the number of removed chunks, or `None` if it is not done.
-async fn clean_up(admin: &AdminClient, scope: CleanupScope) -> Result<Option<usize>> {
+async fn clean_up(admin: &AdminClient, role: TargetRole, scope: CleanupScope) -> Result<Option<usize>> {
+    let setting = TargetSettings::of(role).cleanup;
     let request = BackupCleanup {
         id: uuid::Uuid::new_v4(),
         epoch: epoch(&admin.inspect().await?),
         scope,
         outcome: None,
     };
-    admin.propose(BACKUP_CLEANUP.put(&request)).await?;
+    admin.propose(setting.put(&request)).await?;
     let started = Instant::now();
     while started.elapsed() < CLEANUP_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
         let inspection = admin.inspect().await?;
         let is_same_epoch = epoch(&inspection) == request.epoch;
-        let stored = inspection.backup_cleanup.filter(|stored| stored.id == request.id);
+        let stored = role.pick(inspection.backup_cleanup, inspection.second_cleanup);
+        let stored = stored.filter(|stored| stored.id == request.id);
         match stored.and_then(|stored| stored.outcome) {
             Some(CleanupOutcome::Removed { chunks }) => return Ok(Some(chunks)),
             Some(CleanupOutcome::Failed { error }) => bail!(error),
@@ -141,6 +149,6 @@ async fn clean_up(admin: &AdminClient, scope: CleanupScope) -> Result<Option<usi
             None => ensure!(is_same_epoch, "the primary has changed: run the command again"),
         }
     }
-    admin.propose(BACKUP_CLEANUP.clear()).await?;
+    admin.propose(setting.clear()).await?;
     bail!("the primary's node has not responded: check that it runs this version, and run the command again")
 }

@@ -4,6 +4,7 @@ use anyhow::Result;
 use conclave_backup::plan::Target;
 use conclave_cluster_state::database::Lsn;
 use conclave_restore::{DatabaseOutcome, ManagedOutcome, Outcome, RestoreRequest};
+use conclave_types::TargetRole;
 use serde_json::{Value, json};
 
 use super::{CLAIM_ADVICE, progress};
@@ -16,6 +17,12 @@ const MAX_COMMIT_PAUSE: jiff::SignedDuration = jiff::SignedDuration::from_secs(1
 pub(crate) struct RestoreCommand {
     #[command(flatten)]
     node: NodeArgs,
+    /// Use only the first backup target [default: the one that reaches furthest, if both can be read].
+    #[arg(long, conflicts_with = "second")]
+    first: bool,
+    /// Use only the second backup target.
+    #[arg(long)]
+    second: bool,
     /// Restore up to this time by the primary's clock, such as 2026-11-27T12:00:00Z [default: the latest point].
     #[arg(long, conflicts_with = "to_lsn")]
     to_time: Option<jiff::Timestamp>,
@@ -55,7 +62,9 @@ pub(crate) struct RestoreCommand {
 
 impl RestoreCommand {
     fn request(&self) -> RestoreRequest {
+        let first = self.first.then_some(TargetRole::First);
         RestoreRequest {
+            target: first.or(self.second.then_some(TargetRole::Second)),
             config_file: self.node.config_file().to_owned(),
             to_time: self.to_time,
             to_lsn: self.to_lsn,

@@ -2,19 +2,20 @@
 
 use anyhow::{Result, bail, ensure};
 use conclave_backup::BackupTarget;
-use conclave_cluster_state::settings::{BACKUP_PRUNE_ERROR, BACKUP_TARGET};
+use conclave_cluster_state::backup::TargetSettings;
+use conclave_types::TargetRole;
 use serde_json::json;
 
 use super::configured_target;
 use super::local_cluster::LocalCluster;
 use crate::cluster::NodeArgs;
 
-pub(super) async fn check(node: &NodeArgs) -> Result<()> {
+pub(super) async fn check(node: &NodeArgs, role: TargetRole) -> Result<()> {
     let config = node.load()?;
-    let target = configured_target(&config)?;
+    let target = configured_target(&config, role)?;
     // The check also works before the cluster exists.
     let repository = match conclave_node::check_config(&config)? {
-        Some(_) => LocalCluster::read(node, &config).await?.open(&target).await?,
+        Some(_) => LocalCluster::read(node, &config).await?.open(&target, role).await?,
         None => target.open().await?,
     };
     target.check_encryption().await?;
@@ -33,68 +34,93 @@ pub(super) async fn check(node: &NodeArgs) -> Result<()> {
     Ok(())
 }
 
-/// Makes the configured target the cluster's. Returns it, and whether it is encrypted.
-pub(super) async fn adopt_configured_target(node: &NodeArgs) -> Result<(BackupTarget, bool)> {
-    let target = configured_target(&node.load()?)?;
+/// Makes the configured target the cluster's. Returns whether that is a change.
+pub(super) async fn adopt_configured_target(node: &NodeArgs, role: TargetRole) -> Result<bool> {
+    let target = configured_target(&node.load()?, role)?;
     let mut local = LocalCluster::running(node).await?;
     let known = target.adopt(local.user()?).await?;
-    let is_encrypted = known.sealed_key.is_some();
-    let is_changed = local.target.as_ref().is_none_or(|previous| previous.id != known.id);
-    local.remember(known).await?;
+    let is_changed = local.remember(role, known).await?;
     if is_changed {
-        local.admin()?.propose(BACKUP_PRUNE_ERROR.clear()).await?;
+        local
+            .admin()?
+            .propose(TargetSettings::of(role).prune_error.clear())
+            .await?;
     }
-    Ok((target, is_encrypted))
+    Ok(is_changed)
 }
 
-pub(super) async fn change_target(node: &NodeArgs) -> Result<()> {
-    let (target, is_encrypted) = adopt_configured_target(node).await?;
+pub(super) async fn change_target(node: &NodeArgs, role: TargetRole) -> Result<()> {
+    let is_changed = adopt_configured_target(node, role).await?;
+    let target = configured_target(&node.load()?, role)?;
+    let is_encrypted = target.open().await?.is_encrypted();
     let text = format!(
-        "the cluster's backup target is now {}, which is {}encrypted\nrun `conclave cluster restart --rolling` if you \
-         have changed the configuration, and then `conclave backup create`",
+        "the cluster's {}backup target is now {}, which is {}encrypted\nrun `conclave cluster restart --rolling` if \
+         you have changed the configuration, and then `conclave backup create{}`",
+        role.pick("", "second "),
         target.location(),
-        if is_encrypted { "" } else { "not " }
+        if is_encrypted { "" } else { "not " },
+        role.pick("", " --second"),
     );
-    node.print_result(&json!({"target": target.location(), "encrypted": is_encrypted}), &text);
+    let value = json!({"changed": is_changed, "target": target.location(), "encrypted": is_encrypted});
+    node.print_result(&value, &text);
     Ok(())
 }
 
-pub(super) async fn adopt_configured_passphrase(node: &NodeArgs) -> Result<BackupTarget> {
-    let target = configured_target(&node.load()?)?;
+/// Gives every target the configured passphrase. Returns whether that is a change.
+pub(super) async fn adopt_configured_passphrase(node: &NodeArgs) -> Result<bool> {
+    let config = node.load()?;
     let mut local = LocalCluster::running(node).await?;
-    let known = target.change_passphrase(local.target.as_ref(), local.user()?).await?;
-    local.remember(known).await?;
-    Ok(target)
+    let mut roles = vec![TargetRole::First];
+    roles.extend(local.target(TargetRole::Second).map(|_| TargetRole::Second));
+    let mut is_changed = false;
+    for role in roles {
+        let target = configured_target(&config, role)?;
+        let known = target.change_passphrase(local.target(role), local.user()?).await?;
+        is_changed |= local.remember(role, known).await?;
+    }
+    Ok(is_changed)
 }
 
 pub(super) async fn change_passphrase(node: &NodeArgs) -> Result<()> {
-    let target = adopt_configured_passphrase(node).await?;
+    let is_changed = adopt_configured_passphrase(node).await?;
+    let target = configured_target(&node.load()?, TargetRole::First)?;
     let text = "the cluster's backups now use the passphrase in this node's file; the status names nodes whose file \
         differs\nkeep the previous passphrase until `conclave backup verify` succeeds with the new one";
-    node.print_result(&json!({"target": target.location()}), text);
+    node.print_result(&json!({"changed": is_changed, "target": target.location()}), text);
     Ok(())
 }
 
-pub(super) async fn disable(node: &NodeArgs) -> Result<()> {
+/// The second target cannot exist without the first, so disabling the first disables both.
+pub(super) async fn disable(node: &NodeArgs, role: TargetRole) -> Result<()> {
     let (config, admin) = node.connect()?;
     let status = crate::cluster::fetch_status(&config).await?;
     let has_section =
-        |report: &&conclave_status::NodeReport| report.archive().is_some_and(|archive| archive.files.is_some());
+        |report: &&conclave_status::NodeReport| report.archive_of(role).is_some_and(|archive| archive.files.is_some());
     let names: Vec<&str> = status
         .reports()
         .filter(has_section)
         .map(|report| report.name.as_str())
         .collect();
     if !names.is_empty() {
+        let section = role.section();
         bail!(
-            "these nodes still have a `backup` section: {}. Run `conclave cluster settings unset backup`, or remove \
-             it from their files and run `conclave cluster restart --rolling`",
+            "these nodes still have a `{section}` section: {}. Run `conclave cluster settings unset {section}`, or \
+             remove it from their files and run `conclave cluster restart --rolling`",
             names.join(", ")
         );
     }
-    admin.propose(BACKUP_PRUNE_ERROR.clear()).await?;
-    admin.propose(BACKUP_TARGET.clear()).await?;
-    let text = "the cluster has no backup target now; the existing backups were not changed";
-    node.print_result(&json!({"target": null}), text);
+    let local = LocalCluster::running(node).await?;
+    let mut is_changed = false;
+    for disabled in [TargetRole::Second, role] {
+        is_changed |= local.target(disabled).is_some();
+        let settings = TargetSettings::of(disabled);
+        admin.propose(settings.prune_error.clear()).await?;
+        admin.propose(settings.known.clear()).await?;
+    }
+    let text = format!(
+        "the cluster has no {}backup target now; the existing backups were not changed",
+        role.pick("", "second ")
+    );
+    node.print_result(&json!({"changed": is_changed, "target": null}), &text);
     Ok(())
 }

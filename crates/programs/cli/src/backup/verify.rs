@@ -4,20 +4,22 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use conclave_backup::BackupRepository;
-use conclave_cluster_state::backup::BackupVerification;
-use conclave_cluster_state::settings::BACKUP_VERIFICATION;
+use conclave_cluster_state::backup::{BackupVerification, TargetSettings};
 use conclave_node::{Trial, TrialOptions};
 use conclave_runtime::clock;
+use conclave_types::TargetRole;
 use serde_json::json;
 
 use super::local_cluster::LocalCluster;
-use super::{choose_database, configured_target, progress};
+use super::{RoleArgs, choose_database, configured_target, progress};
 use crate::cluster::NodeArgs;
 
 #[derive(clap::Args)]
 pub(crate) struct VerifyCommand {
     #[command(flatten)]
     node: NodeArgs,
+    #[command(flatten)]
+    target: RoleArgs,
     /// Start from this base backup [default: the latest one].
     #[arg(long)]
     backup: Option<String>,
@@ -32,7 +34,8 @@ pub(crate) struct VerifyCommand {
 pub(super) async fn run(command: VerifyCommand) -> Result<()> {
     let node = &command.node;
     let config = node.load()?;
-    let target = configured_target(&config)?;
+    let role = command.target.role();
+    let target = configured_target(&config, role)?;
     let repository = target.open().await?;
     // Verification also works on a machine that has no cluster.
     let local = LocalCluster::read(node, &config).await.ok();
@@ -40,7 +43,7 @@ pub(super) async fn run(command: VerifyCommand) -> Result<()> {
     let system_id = choose_database(&repository, command.database, own_database).await?;
     // A node with another target or passphrase proves nothing about the cluster's backups.
     let local = match local.as_ref() {
-        Some(local) if local.open(&target).await.is_ok() => Some(local),
+        Some(local) if local.open(&target, role).await.is_ok() => Some(local),
         _ => None,
     };
     // The status describes the latest backup of the cluster's own database.
@@ -54,7 +57,7 @@ pub(super) async fn run(command: VerifyCommand) -> Result<()> {
     };
     let trial = conclave_node::trial_restore(&config, repository.clone(), options).await;
     if let Some(local) = local.filter(|_| is_for_status)
-        && let Err(error) = record(local, &repository, trial.is_ok()).await
+        && let Err(error) = record(local, role, &repository, trial.is_ok()).await
     {
         eprintln!("warning: failed to record the result in the cluster's status: {error:#}");
     }
@@ -62,8 +65,8 @@ pub(super) async fn run(command: VerifyCommand) -> Result<()> {
     Ok(())
 }
 
-async fn record(local: &LocalCluster, repository: &BackupRepository, passed: bool) -> Result<()> {
-    let target = local.target.as_ref().filter(|known| repository.id() == Some(&known.id));
+async fn record(local: &LocalCluster, role: TargetRole, repository: &BackupRepository, passed: bool) -> Result<()> {
+    let target = local.target(role).filter(|known| repository.id() == Some(&known.id));
     let Some((target, admin)) = target.zip(local.admin.as_ref()) else {
         return Ok(());
     };
@@ -73,7 +76,9 @@ async fn record(local: &LocalCluster, repository: &BackupRepository, passed: boo
         node: local.identity.name.clone(),
         passed,
     };
-    admin.propose(BACKUP_VERIFICATION.put(&verification)).await?;
+    admin
+        .propose(TargetSettings::of(role).verification.put(&verification))
+        .await?;
     Ok(())
 }
 

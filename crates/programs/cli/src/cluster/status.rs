@@ -11,6 +11,7 @@ use conclave_status::details::{BackupDetails, FilesDetails};
 use conclave_status::{
     ClusterStatus, DrillResult, Health, NodeReport, NodeStatus, RunningDrill, UpgradeStatus, VirtualIpStatus,
 };
+use conclave_types::TargetRole;
 use conclave_types::format_size;
 use http_body_util::Full;
 use serde::de::DeserializeOwned;
@@ -121,6 +122,24 @@ fn newest_backup(backup: &BackupDetails) -> Option<String> {
     ))
 }
 
+/// Returns a line for each backup target, if there are two.
+fn describe_backup_targets(status: &ClusterStatus) -> Vec<String> {
+    if status.reports().all(|report| report.second_archive().is_none()) {
+        return Vec::new();
+    }
+    let describe = |role: TargetRole| {
+        let archives = || status.reports().filter_map(move |report| report.archive_of(role));
+        let name = role.pick("first", "second");
+        let point = archives().filter_map(|archive| archive.recovery_point).max();
+        let newest = archives().filter_map(|archive| archive.backup.created_at).max();
+        match point.zip(newest) {
+            Some((point, newest)) => format!("  the {name} target reaches {point}, with a backup from {newest:.0}"),
+            None => format!("  the {name} target has no recovery point yet"),
+        }
+    };
+    TargetRole::ALL.map(describe).into()
+}
+
 fn kept_wal(report: &NodeReport) -> Option<String> {
     let directory = report.managed_postgres()?.uncertain_wal.as_ref()?;
     Some(format!(
@@ -219,6 +238,7 @@ fn format_status(status: &ClusterStatus) -> String {
             .recovery_point
             .map(|point| format!("the backups can be restored up to {point}")),
     );
+    lines.extend(describe_backup_targets(status));
     if !status.last_drills.is_empty() {
         let results: Vec<String> = status.last_drills.iter().map(DrillResult::describe).collect();
         lines.push(format!("last drills: {}", results.join(", ")));

@@ -143,7 +143,7 @@ fn backups(config: &NodeConfig, status: &ClusterStatus) -> Finding {
 }
 
 fn is_about_backups(subject: &str) -> bool {
-    subject.ends_with("/archive") || subject.starts_with("cluster/backup")
+    subject.ends_with("archive") || subject.starts_with("cluster/backup") || subject == "cluster/second_backup"
 }
 
 fn trial_restore(config: &NodeConfig, status: &ClusterStatus) -> Finding {

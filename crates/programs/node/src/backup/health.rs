@@ -1,31 +1,34 @@
-//! The `archive` component: what this node knows itself, and what the primary's node has recorded for all nodes.
+//! The component of each backup target: what this node knows itself, and what the primary's node has recorded for all.
 
-use conclave_cluster_state::settings::{BACKUP_PRUNE_ERROR, BACKUP_TARGET};
+use conclave_cluster_state::backup::TargetSettings;
 use conclave_cluster_state::{ClusterState, Hold};
 use conclave_runtime::clock;
 use conclave_status::details::{ArchiveDetails, VerificationDetails};
 use conclave_status::{CauseCode, Problem};
+use conclave_types::TargetRole;
 use jiff::Timestamp;
 
 use super::Backups;
 
 const NO_SECTION: &str = "the cluster has a backup target, but this node's configuration has no `backup` section. Run \
     `conclave cluster settings import` on a node that has one, or `conclave backup disable` if no node has one";
+const NO_SECOND_SECTION: &str = "the cluster has a second backup target, but this node's configuration has no section \
+    `backup.second`. Run `conclave backup configure --second TARGET`, or `conclave backup disable --second`";
 
 impl Backups {
     /// Returns the most important problem and the details, or `None` if neither this node nor the cluster has a target.
-    pub(crate) fn health(&self) -> Option<(Option<Problem>, ArchiveDetails)> {
+    pub(crate) fn health(&self, role: TargetRole) -> Option<(Option<Problem>, ArchiveDetails)> {
         let state = self.consensus.state().borrow().clone();
-        let mut details = match self.archive.get() {
-            Some(archive) => archive.details(),
+        let mut details = match self.archive.get().and_then(|archive| archive.details(role)) {
+            Some(details) => details,
             // The `configuration` component reports a setting that cannot be decoded.
-            None if state.setting(&BACKUP_TARGET) == Ok(None) => return None,
+            None if state.known_target(role) == Ok(None) => return None,
             None => ArchiveDetails {
-                target_error: Some(NO_SECTION.into()),
+                target_error: Some(role.pick(NO_SECTION, NO_SECOND_SECTION).into()),
                 ..ArchiveDetails::default()
             },
         };
-        add_records(&mut details, &state, clock::now());
+        add_records(&mut details, &state, role, clock::now());
         let is_primary = self.database.serving_epoch().is_some();
         // A cluster cannot archive while another one has the claim, which has its own cause in the status.
         let is_claimed_elsewhere = state.hold().is_some_and(Hold::is_claimed_elsewhere);
@@ -34,9 +37,9 @@ impl Backups {
     }
 }
 
-fn add_records(details: &mut ArchiveDetails, state: &ClusterState, now: Timestamp) {
+fn add_records(details: &mut ArchiveDetails, state: &ClusterState, role: TargetRole, now: Timestamp) {
     let age = |time: Timestamp| now.duration_since(time).as_secs().max(0);
-    if let Some(progress) = state.backup_progress() {
+    if let Some(progress) = state.backup_progress(role) {
         details.recovery_point = progress.recovery_point.map(|point| point.time);
         details.max_lag_seconds = Some(progress.max_lag_seconds);
         if details.backup.count.is_none() {
@@ -45,8 +48,8 @@ fn add_records(details: &mut ArchiveDetails, state: &ClusterState, now: Timestam
     }
     details.lag_seconds = details.recovery_point.map(age);
     details.backup.age_seconds = details.backup.created_at.map(age);
-    details.prune_error = state.setting(&BACKUP_PRUNE_ERROR).ok().flatten();
-    details.verification = state.backup_verification().map(|last| VerificationDetails {
+    details.prune_error = state.setting(&TargetSettings::of(role).prune_error).ok().flatten();
+    details.verification = state.backup_verification(role).map(|last| VerificationDetails {
         at: last.at,
         node: last.node,
         passed: last.passed,

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use conclave_backup::{
-    Archive, ArchiveOptions, ArchivedDatabase, BackupError, BackupTarget, CheckedTarget, Compression, CreateOptions, Manifest,
-    OwnerNameFn, RetentionPolicy, Schedule, ShutdownFlush,
+    Archive, ArchiveOptions, ArchivedDatabase, BackupError, BackupTarget, CheckedTarget, Compression, CreateOptions,
+    Manifest, OwnerNameFn, RetentionPolicy, Schedule, ShutdownFlush,
 };
 use conclave_cluster_state::ClusterState;
 use conclave_config::{BackupSection, NodeConfig};
@@ -21,6 +21,7 @@ use conclave_postgres::{Database, Launcher, REPLICATION_USER};
 use conclave_runtime::account::Account;
 use conclave_runtime::{Live, Tasks};
 use conclave_store::Store;
+use conclave_types::TargetRole;
 use futures::FutureExt;
 use tokio::sync::watch;
 
@@ -44,6 +45,7 @@ pub fn backup_options(
     config: &NodeConfig,
     identity: &NodeIdentity,
     state: &ClusterState,
+    role: TargetRole,
 ) -> Result<CreateOptions, BackupError> {
     let bin = conclave_postgres::programs_dir(&config.data_dir, config.postgres_bin_dir.as_deref());
     let programs = Launcher {
@@ -56,7 +58,9 @@ pub fn backup_options(
         port: config.ports.database_proxy,
         user: REPLICATION_USER.into(),
         password: conclave_postgres::replication_password(identity).into(),
-        work_dir: config.data_dir.join("postgres/backup"),
+        work_dir: config
+            .data_dir
+            .join(role.pick("postgres/backup", "postgres/second-backup")),
         compression: Compression::for_cluster(state),
         cluster_id: identity.cluster_id.clone(),
         owner: cluster_incarnation(state),
@@ -139,9 +143,12 @@ impl Backups {
     pub(crate) fn start(parts: &BackupParts, tasks: &Tasks) -> Result<Self> {
         let archive = start_archive(parts.clone(), tasks)?;
         if let Some(database) = &parts.database {
-            let consensus = parts.consensus.clone();
-            let has_archiver = archive.map(|archive| archive.is_some());
-            conclave_backup::start_slot_maintenance(database.clone(), consensus, has_archiver, tasks);
+            for role in TargetRole::ALL {
+                let consensus = parts.consensus.clone();
+                let has_archiver =
+                    archive.map(move |archive| archive.and_then(|archive| archive.target(role)).is_some());
+                conclave_backup::start_slot_maintenance(role, database.clone(), consensus, has_archiver, tasks);
+            }
         }
         Ok(Self {
             archive,
@@ -154,7 +161,8 @@ impl Backups {
     pub(crate) fn start_hold(&self, parts: &BackupParts, tasks: &Tasks) -> HoldFlags {
         let consensus = &parts.consensus;
         let is_external = parts.database.is_none();
-        let is_claim_checked = conclave_backup::start_claim_check(consensus.clone(), self.target(), is_external, tasks);
+        let is_claim_checked =
+            conclave_backup::start_claim_check(consensus.clone(), self.archive.clone(), is_external, tasks);
         let store = parts.store.clone();
         HoldFlags {
             is_database_ready: hold::start(consensus.clone(), store, &parts.schema, &is_claim_checked, tasks),
@@ -168,7 +176,7 @@ impl Backups {
     }
 
     pub(crate) fn target(&self) -> Live<Option<CheckedTarget>> {
-        self.archive.map(|archive| archive.as_deref().map(Archive::target))
+        self.archive.map(|archive| archive?.target(TargetRole::First))
     }
 }
 
@@ -176,11 +184,11 @@ impl Backups {
 fn start_archive(parts: BackupParts, tasks: &Tasks) -> Result<Live<Option<Arc<Archive>>>> {
     let settings = parts.settings.clone();
     let start = move |config: &NodeConfig, tasks: &Tasks| {
-        let Some(section) = &config.backup else {
+        let Some(first) = archive_options(&parts, config, TargetRole::First)? else {
             return Ok(None);
         };
-        let options = archive_options(&parts, config, section)?;
-        Ok(Some(Arc::new(Archive::start(&options, tasks))))
+        let second = archive_options(&parts, config, TargetRole::Second)?;
+        Ok(Some(Arc::new(Archive::start(&first, second.as_ref(), tasks))))
     };
     // The running archive follows the retention, so a change of it does not interrupt a backup.
     let section = |config: &NodeConfig| {
@@ -195,7 +203,10 @@ fn start_archive(parts: BackupParts, tasks: &Tasks) -> Result<Live<Option<Arc<Ar
     settings.restart_on_change("backup settings", tasks, section, start)
 }
 
-fn archive_options(parts: &BackupParts, config: &NodeConfig, section: &BackupSection) -> Result<ArchiveOptions> {
+fn archive_options(parts: &BackupParts, config: &NodeConfig, role: TargetRole) -> Result<Option<ArchiveOptions>> {
+    let Some(section) = &config.backup_target(role) else {
+        return Ok(None);
+    };
     let state = parts.consensus.state();
     let owner: OwnerNameFn = Arc::new(move || cluster_incarnation(&state.borrow()));
     let create_options = {
@@ -204,7 +215,7 @@ fn archive_options(parts: &BackupParts, config: &NodeConfig, section: &BackupSec
         let states = parts.consensus.state();
         move || {
             let state = states.borrow().clone();
-            backup_options(&config, &identity, &state)
+            backup_options(&config, &identity, &state, role)
         }
     };
     let verify = {
@@ -224,8 +235,11 @@ fn archive_options(parts: &BackupParts, config: &NodeConfig, section: &BackupSec
         .boxed()
     };
     let (schedule, verify_schedule) = schedules(section)?;
-    let keep = parts.settings.agreed(|config| config.backup.as_ref().map(RetentionPolicy::of));
-    Ok(ArchiveOptions {
+    let keep = parts
+        .settings
+        .agreed(|config| config.backup.as_ref().map(RetentionPolicy::of));
+    Ok(Some(ArchiveOptions {
+        role,
         target: BackupTarget::new(section)?,
         owner,
         database: parts.archived_database(),
@@ -239,5 +253,5 @@ fn archive_options(parts: &BackupParts, config: &NodeConfig, section: &BackupSec
         create_options: Arc::new(create_options),
         verify: Arc::new(verify),
         revision: Arc::new(revision),
-    })
+    }))
 }

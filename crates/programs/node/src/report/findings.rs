@@ -15,6 +15,7 @@ use conclave_status::details::{
 use conclave_status::rolling_restart::RollingRestart;
 use conclave_status::{CauseCode, Problem};
 use conclave_status_api::stored_restart;
+use conclave_types::TargetRole;
 use jiff::{SignedDuration, Timestamp};
 
 use super::evidence::{Evidence, Finding};
@@ -26,20 +27,20 @@ use crate::{api_probe, condition, disk, file_probe, ldap_probe, links, operation
 const EXPIRY_NOTICE: SignedDuration = SignedDuration::from_hours(30 * 24);
 
 impl HealthReporter {
-    pub(super) fn archive(&self) -> Finding<ArchiveDetails> {
-        let Some((problem, details)) = self.backups.health() else {
-            return Finding::disabled(None);
-        };
+    pub(super) fn archive(&self, role: TargetRole) -> Option<Finding<ArchiveDetails>> {
+        let (problem, details) = self.backups.health(role)?;
         let evidence = match details.files {
-            Some(_) if self.database.managed().is_none() => Evidence::Task("state archiver"),
-            Some(_) => Evidence::Task("WAL archiver"),
+            Some(_) if self.database.managed().is_none() => {
+                Evidence::Task(role.pick("state archiver", "second state archiver"))
+            }
+            Some(_) => Evidence::Task(role.pick("WAL archiver", "second WAL archiver")),
             None => Evidence::Disabled,
         };
-        Finding {
+        Some(Finding {
             evidence,
             problem,
             details: Some(details),
-        }
+        })
     }
 
     pub(super) fn broker(&self) -> Finding<Optional<BrokerDetails>> {

@@ -18,6 +18,7 @@ use conclave_runtime::{Live, Tasks, clock};
 use conclave_secrets::Secrets;
 use conclave_status::{AgentList, Components, MissingAgents, NodeReport, Problem};
 use conclave_status_api::WebhookStatus;
+use conclave_types::TargetRole;
 use conclave_virtual_ip::VirtualIp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -133,8 +134,11 @@ impl HealthReporter {
             now: clock::now(),
             judged: BTreeSet::new(),
         };
+        let archive = self.archive(TargetRole::First);
+        let second_archive = self.archive(TargetRole::Second);
         Components {
-            archive: judge.component("archive", self.archive()),
+            archive: judge.component("archive", archive.unwrap_or_else(|| evidence::Finding::disabled(None))),
+            second_archive: second_archive.and_then(|finding| judge.component("second_archive", finding)),
             broker: judge.component("broker", self.broker()),
             certificate: judge.component("certificate", self.certificate()),
             configuration: judge.component("configuration", self.configuration()),

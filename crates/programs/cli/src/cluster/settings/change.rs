@@ -13,14 +13,15 @@ use conclave_consensus::{AdminClient, ConsensusError, cluster_incarnation};
 use conclave_net::{ClusterKey, PublicCertificate};
 use conclave_postgres::parameters::Parameters;
 use conclave_runtime::clock;
-use conclave_settings::{ClusterSettings, HIDDEN, node_retention, shortened_retention};
+use conclave_settings::{ClusterSettings, HIDDEN, is_long_term_retention, node_retention, shortened_retention};
+use conclave_types::{Feature, TargetRole};
 use serde_json::{Value, json};
 
 use super::{cluster_key, postgres, rollout};
 use crate::cluster::stranded_agents::AgentArgs;
 use crate::cluster::{NodeArgs, identity, lockout, virtual_ip};
 use crate::state_copy::fetch_state;
-use conclave_settings::sources::{is_target_access, read_source};
+use conclave_settings::sources::read_source;
 
 /// The smallest configuration file with which a node can join.
 const NEW_NODE: &str = "node: {name: new, address: 127.0.0.1}\ndata_dir: /var/lib/conclave";
@@ -43,7 +44,7 @@ pub(crate) struct ChangeArgs {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TargetCheck {
     Unchanged,
-    NewTarget,
+    NewTarget(TargetRole),
     NewPassphrase,
 }
 
@@ -183,6 +184,7 @@ impl<'a> Change<'a> {
             after.backup.is_some() || !self.changes_any(|key| key.starts_with("backup.") && values.contains_key(key)),
             "backup.target: is required for the other backup settings; run `conclave backup configure`"
         );
+        self.check_backup_keys(&after)?;
         if let Some(tls) = new_node.tls.filter(|_| self.changes_any(|key| key.starts_with("tls."))) {
             let validity = PublicCertificate::load(&tls.certificate_file, &tls.key_file)?.validity();
             ensure!(
@@ -198,8 +200,10 @@ impl<'a> Change<'a> {
         if self.changes_any(|key| key == "insecure_hosts") {
             conclave_node::check_database_tls(&after).await?;
         }
-        if self.changes_any(|key| is_target_access(key) || key == "backup.passphrase_file") {
-            self.check_target(&after).await?;
+        for role in TargetRole::ALL {
+            if self.changes_any(|key| role.has_access_key(key) || key == "backup.passphrase_file") {
+                self.check_target(&after, role).await?;
+            }
         }
         if self.changes_any(|key| key.starts_with("tls.") || key == "virtual_ip.name") {
             lockout::check_certificate_name(&after)?;
@@ -207,24 +211,47 @@ impl<'a> Change<'a> {
         lockout::check_settings(&self.config, &after, &self.state, &self.agents).await
     }
 
-    async fn check_target(&self, after: &NodeConfig) -> Result<()> {
-        let Some(section) = &after.backup else { return Ok(()) };
+    fn check_backup_keys(&self, after: &NodeConfig) -> Result<()> {
+        let is_set = |key: &str| self.settings.values.contains_key(key);
+        let sets_second = self.changes_any(|key| TargetRole::Second.has_access_key(key) && is_set(key));
+        ensure!(
+            !sets_second || after.backup_target(TargetRole::Second).is_some(),
+            "backup.second.target: is required for the other keys; run `conclave backup configure --second`"
+        );
+        let sets_long_term = self.changes_any(|key| is_long_term_retention(key) && is_set(key));
+        ensure!(
+            !(sets_second || sets_long_term) || self.state.supports(Feature::ExtendedBackups),
+            "a second target and long-term backups need a finalized upgrade, because the previous version would \
+             abandon or delete them: see `conclave status`"
+        );
+        Ok(())
+    }
+
+    async fn check_target(&self, after: &NodeConfig, role: TargetRole) -> Result<()> {
+        let Some(section) = &after.backup_target(role) else {
+            return Ok(());
+        };
+        let key = role.section();
         let directory = Path::new(&section.target);
         let is_missing_directory = directory.is_absolute() && !directory.exists();
         let parent = directory.parent().unwrap_or(directory);
         ensure!(
             !is_missing_directory || parent.is_dir(),
-            "backup.target: {} is not a directory: mount or create it on all nodes",
+            "{key}.target: {} is not a directory: mount or create it on all nodes",
             parent.display()
         );
         let target = BackupTarget::new(section)?;
-        match (self.state.setting(&BACKUP_TARGET)?, self.target_check) {
-            (None, _) | (_, TargetCheck::NewTarget) => self.check_new_target(&target).await?,
+        let is_replaced = self.target_check == TargetCheck::NewTarget(role);
+        match (
+            self.state.known_target(role)?.filter(|_| !is_replaced),
+            self.target_check,
+        ) {
+            (None, _) => self.check_new_target(&target, role).await?,
             (Some(known), TargetCheck::NewPassphrase) => {
                 target.check_new_passphrase(&known).await?;
-                self.check_owner(&known).await?;
+                self.check_owner(&known, role).await?;
             }
-            (Some(known), TargetCheck::Unchanged) => {
+            (Some(known), _) => {
                 target.open_known(&known, &self.cluster_key).await.context(
                     "these settings do not open the cluster's backups. For a deliberate change, run \
                      `conclave backup configure` with --change-target or --change-passphrase",
@@ -237,13 +264,14 @@ impl<'a> Change<'a> {
         }
         let missing_features = target.missing_features().await?;
         if let Some(missing) = missing_features.iter().find(|missing| missing.is_required) {
-            bail!("backup.target: {missing}");
+            bail!("{key}.target: {missing}");
         }
         Ok(())
     }
 
     /// Fails if the primary's node would refuse the target.
-    async fn check_new_target(&self, target: &BackupTarget) -> Result<()> {
+    async fn check_new_target(&self, target: &BackupTarget, role: TargetRole) -> Result<()> {
+        target.check_not_in_use(&self.state, role).await?;
         if let Some(system_id) = self.state.archive_id(self.config.external_database.is_some()) {
             let owner = cluster_incarnation(&self.state);
             target.check_not_shared(&system_id, &owner).await?;
@@ -252,12 +280,12 @@ impl<'a> Change<'a> {
     }
 
     /// Fails if another cluster owns the backups, because only the owner can change their passphrase.
-    async fn check_owner(&self, known: &KnownTarget) -> Result<()> {
+    async fn check_owner(&self, known: &KnownTarget, role: TargetRole) -> Result<()> {
         let system_id = self.state.archive_id(self.config.external_database.is_some());
-        let Some((section, system_id)) = self.config.backup.as_ref().zip(system_id) else {
+        let Some((section, system_id)) = self.config.backup_target(role).zip(system_id) else {
             return Ok(());
         };
-        match BackupTarget::new(section)?.open_known(known, &self.cluster_key).await {
+        match BackupTarget::new(&section)?.open_known(known, &self.cluster_key).await {
             Ok(repository) => Ok(repository
                 .check_owner(&system_id, &cluster_incarnation(&self.state))
                 .await?),
@@ -333,8 +361,14 @@ impl<'a> Change<'a> {
         }
         let has_passphrase = |settings: &ClusterSettings| settings.values.contains_key("backup.passphrase_file");
         let is_passphrase_removed = has_passphrase(&self.before) && !has_passphrase(&self.settings);
-        if self.config.backup.is_some() && self.node.load()?.backup.is_none() {
-            notes.push("backups have stopped; run `conclave backup disable` to release the retained WAL".into());
+        let after = self.node.load()?;
+        let has_stopped =
+            |role: &TargetRole| self.config.backup_target(*role).is_some() && after.backup_target(*role).is_none();
+        if let Some(role) = TargetRole::ALL.into_iter().find(has_stopped) {
+            let command = role.pick("conclave backup disable", "conclave backup disable --second");
+            notes.push(format!(
+                "backups have stopped; run `{command}` to release the retained WAL"
+            ));
         }
         if is_passphrase_removed {
             notes.push("the cluster no longer has the passphrase; its backups open only with your copy of it".into());
