@@ -15,9 +15,11 @@ mod hold;
 mod idle;
 mod keys;
 mod lifecycle_rules;
+mod long_term;
 mod newer_data;
 mod one_history;
 mod reporting;
+mod second_target;
 mod snapshots;
 mod target;
 
