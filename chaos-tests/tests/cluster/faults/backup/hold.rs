@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use conclave_backup::{BackupRepository, BackupTarget};
 use conclave_chaos_tests::{Quiet, Scripted, TestCluster, wait_for};
 use conclave_runtime::Tasks;
 use serde_json::{Value, json};
@@ -100,6 +101,14 @@ impl Production {
         objects.find(|path| path.ends_with("owner.json")).unwrap()
     }
 
+    /// Returns the target, and the system identifier of its database.
+    async fn open_target(&self) -> (BackupRepository, String) {
+        let section = serde_json::from_value(self.backups.section(json!({}))).unwrap();
+        let repository = BackupTarget::new(&section).unwrap().open().await.unwrap();
+        let system_id = repository.databases().await.unwrap().remove(0);
+        (repository, system_id)
+    }
+
     /// Returns a counter for each kind of automatic work.
     async fn activity(&self) -> [(&'static str, usize); 5] {
         let scheduled = self.test.api(1).list("/executions?deployment_id=scheduled").await;
@@ -123,9 +132,10 @@ impl Production {
 async fn only_the_cluster_with_the_claim_runs_work() {
     let production = Production::start().await;
     check_restored_copy(&production).await;
-    let claim_of_copy = std::fs::read(production.claim_file()).unwrap();
+    let (repository, system_id) = production.open_target().await;
+    let copy = repository.owner(&system_id).await.unwrap().unwrap();
     check_returning_original(&production).await;
-    check_claim_lost_while_running(&production, &claim_of_copy).await;
+    check_claim_lost_while_running(&production, &copy).await;
 }
 
 /// The copy starts nothing until it is claimed.
@@ -254,7 +264,7 @@ async fn check_returning_original(production: &Production) {
 }
 
 /// The running operation and hook are stopped, and the operation is repeated when the claim is back.
-async fn check_claim_lost_while_running(production: &Production, foreign_claim: &[u8]) {
+async fn check_claim_lost_while_running(production: &Production, copy: &str) {
     let test = &production.test;
     let api = test.api(1);
     let dir = test.dir().display();
@@ -280,9 +290,8 @@ async fn check_claim_lost_while_running(production: &Production, foreign_claim: 
     })
     .await;
 
-    let replacement = production.backups.0.path().join("claim");
-    std::fs::write(&replacement, foreign_claim).unwrap();
-    std::fs::rename(replacement, production.claim_file()).unwrap();
+    let (repository, system_id) = production.open_target().await;
+    repository.take_over(&system_id, copy, None).await.unwrap();
     wait_for_condition("the end of the operation", || !is_running("operation")).await;
     wait_for_condition("the end of the hooks", || !is_running("hook")).await;
     wait_for_causes(test, 1, &SUPERSEDED).await;

@@ -20,7 +20,10 @@ async fn write(test: &TestCluster, secret: &str, content: &[u8]) {
 /// Creates a backup, and gives it the ID of an earlier day.
 fn create_dated(test: &TestCluster, backups: &BackupDir, id: &str) {
     let created = run(test, 1, &["backup", "create"]);
-    let base = backups.target().join(created["system_id"].as_str().unwrap()).join("base");
+    let base = backups
+        .target()
+        .join(created["system_id"].as_str().unwrap())
+        .join("base");
     let directory = base.join(created["id"].as_str().unwrap());
     let manifest_file = directory.join("manifest.json");
     let mut manifest: Value = serde_json::from_slice(&std::fs::read(&manifest_file).unwrap()).unwrap();
@@ -72,5 +75,8 @@ async fn a_monthly_backup_outlives_the_changes_after_it_and_is_restored() {
     start(&test, 1).await;
     assert_eq!(test.api(1).column("/secrets", "key").await, ["version"]);
     assert_eq!(test.api(1).get("/secrets/version").await["value"], "january");
-    assert_eq!(run(&test, 1, &["files", "ls", "global-resources"])["entries"][0]["size"], 7);
+    assert_eq!(
+        run(&test, 1, &["files", "ls", "global-resources"])["entries"][0]["size"],
+        7
+    );
 }

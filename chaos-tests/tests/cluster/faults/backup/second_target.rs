@@ -32,23 +32,36 @@ async fn wait_until_restorable(test: &TestCluster, node: u8, component: &str) ->
         let point = details(status, node, component)["recovery_point"].as_str();
         point.is_some_and(|point| point.parse::<Timestamp>().unwrap() > now)
     };
-    test.wait_for_status(node, &format!("a later recovery point of {component}"), is_later).await
+    test.wait_for_status(node, &format!("a later recovery point of {component}"), is_later)
+        .await
 }
 
 async fn write(test: &TestCluster, node: u8, name: &str) {
     api(test, node, "PUT", &format!("secrets/{name}"), json!({"value": name})).await;
-    run(test, node, &["files", "put", "/etc/passwd", &format!("global-resources/{name}")]);
+    run(
+        test,
+        node,
+        &["files", "put", "/etc/passwd", &format!("global-resources/{name}")],
+    );
 }
 
 fn configure(test: &TestCluster, target: &Path, options: &[&str]) -> Result<Value, String> {
-    test.conclave(1, &[&["backup", "configure", target.to_str().unwrap()], options].concat())
+    test.conclave(
+        1,
+        &[&["backup", "configure", target.to_str().unwrap()], options].concat(),
+    )
 }
 
 fn set_up(test: &TestCluster, first: &BackupDir, second: &BackupDir) {
     let without_first = configure(test, &second.target(), &["--second"]).unwrap_err();
     assert!(without_first.contains("no first target"), "{without_first}");
     let passphrase_file = first.passphrase_file();
-    configure(test, &first.target(), &["--passphrase-file", passphrase_file.to_str().unwrap()]).unwrap();
+    configure(
+        test,
+        &first.target(),
+        &["--passphrase-file", passphrase_file.to_str().unwrap()],
+    )
+    .unwrap();
     run(test, 1, &["cluster", "settings", "set", "backup.segment_seconds", "2"]);
 
     let alias = first.target().with_extension("alias");
@@ -56,7 +69,10 @@ fn set_up(test: &TestCluster, first: &BackupDir, second: &BackupDir) {
     let same_place = configure(test, &alias, &["--second"]).unwrap_err();
     assert!(same_place.contains("the cluster's other target"), "{same_place}");
     for is_changed in [true, false] {
-        assert_eq!(configure(test, &second.target(), &["--second"]).unwrap()["changed"], is_changed);
+        assert_eq!(
+            configure(test, &second.target(), &["--second"]).unwrap()["changed"],
+            is_changed
+        );
     }
 }
 
@@ -77,7 +93,11 @@ async fn either_target_alone_restores_everything() {
     set_mounted(&second, true);
     wait_until_restorable(&test, 1, SECOND).await;
     let listed = run(&test, 1, &["backup", "list", "--second"]);
-    assert_eq!(listed["databases"][0]["backups"].as_array().unwrap().len(), 1, "{listed}");
+    assert_eq!(
+        listed["databases"][0]["backups"].as_array().unwrap().len(),
+        1,
+        "{listed}"
+    );
     wait_for_causes(&test, 1, &[]).await;
 
     // Only the second target gets a write that the third node misses too.
@@ -126,7 +146,8 @@ async fn take_over_from_second_target(test: &TestCluster, first: &BackupDir, sec
         let point = details(status, 1, SECOND)["recovery_point"].as_str();
         status["held"] == false && point.is_some_and(|point| point.parse::<Timestamp>().unwrap() > now)
     };
-    test.wait_for_status(3, "the backups in the old site's target", is_restorable).await;
+    test.wait_for_status(3, "the backups in the old site's target", is_restorable)
+        .await;
     assert_eq!(run(test, 3, &["backup", "verify", "--second"])["files"], 3);
 
     run(test, 3, &["cluster", "settings", "unset", "backup.second"]);

@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use conclave_backup::{BackupRepository, Claimant, NewerWrites, unfinished_owner};
 use conclave_cluster_state::backup::RestoreOrigin;
-use conclave_cluster_state::settings::UNCLAIMED;
+use conclave_cluster_state::settings::{CLAIM_EPOCH, UNCLAIMED};
 use conclave_config::NodeConfig;
+use conclave_types::TargetRole;
 use serde_json::{Value, json};
 
 use super::claim_virtual_ip::{report_virtual_ip, set_virtual_ip};
 use super::local_cluster::LocalCluster;
-use super::{choose_database, configured_target, hold};
+use super::{RoleArgs, choose_database, configured_target, hold};
 use crate::cluster::NodeArgs;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -26,6 +27,8 @@ const UNSEEN_CLAIM_WARNING: &str = "warning: the original cluster shares no back
 pub(crate) struct ClaimCommand {
     #[command(flatten)]
     node: NodeArgs,
+    #[command(flatten)]
+    target: RoleArgs,
     /// System identifier of the database [default: this cluster's].
     #[arg(long)]
     database: Option<String>,
@@ -147,7 +150,7 @@ struct BackupClaim {
 impl BackupClaim {
     /// Reads the target, and refuses to give up its newer writes without the operator's consent.
     async fn prepare(command: &ClaimCommand, config: &NodeConfig, local: &LocalCluster) -> Result<Self> {
-        let repository = configured_target(config)?.open().await?;
+        let repository = configured_target(config, claimed_role(command, local))?.open().await?;
         let system_id = choose_database(&repository, command.database.clone(), local.system_id.as_deref()).await?;
         let previous_owner = repository.owner(&system_id).await?;
         let has_other_owner = previous_owner.as_ref().is_some_and(|owner| *owner != local.incarnation);
@@ -182,6 +185,10 @@ impl BackupClaim {
     async fn execute(&self, local: &LocalCluster, report: &mut Report) -> Result<()> {
         let system_id = &self.system_id;
         let taken_timeline = self.take_over(local).await?;
+        if let Some(admin) = local.admin.as_ref().filter(|_| self.is_own_database) {
+            let epoch = self.repository.claim_epoch(system_id).await?;
+            admin.propose(CLAIM_EPOCH.put(&epoch)).await?;
+        }
         let others = match &self.previous_owner {
             Some(owner) if *owner == local.incarnation => "it had them before too".to_owned(),
             Some(owner) if *owner == unfinished_owner(&local.incarnation) => {
@@ -241,6 +248,18 @@ impl BackupClaim {
             wait_until_owner(repository, claimant).await?;
         }
         Ok(taken_timeline)
+    }
+}
+
+/// A restored copy claims the target that it came from. The primary's node then takes the other one over.
+fn claimed_role(command: &ClaimCommand, local: &LocalCluster) -> TargetRole {
+    let source = local.origin.as_ref().and_then(|origin| origin.target_id.as_ref());
+    let is_from_second = local
+        .target(TargetRole::Second)
+        .is_some_and(|second| Some(&second.id) == source);
+    match is_from_second && local.is_copy && !local.is_superseded {
+        true => TargetRole::Second,
+        false => command.target.role(),
     }
 }
 

@@ -1,7 +1,6 @@
 //! The commands that check and change the cluster's backup target.
 
 use anyhow::{Result, bail, ensure};
-use conclave_backup::BackupTarget;
 use conclave_cluster_state::backup::TargetSettings;
 use conclave_types::TargetRole;
 use serde_json::json;
