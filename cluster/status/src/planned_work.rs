@@ -55,6 +55,8 @@ struct Disturbance {
     node: Option<String>,
     stops_manager: bool,
     moves_primary: bool,
+    /// The last time at which the work is known to have been in progress.
+    active_at: Timestamp,
 }
 
 /// A change of the PostgreSQL primary.
@@ -210,6 +212,7 @@ impl<'a> PlannedWork<'a> {
                 origin,
                 stops_manager: fault.disturbs_manager(),
                 moves_primary: fault.has_primary,
+                active_at: self.now,
                 node: Some(fault.node),
             });
         }
@@ -218,6 +221,7 @@ impl<'a> PlannedWork<'a> {
                 node: Some(node),
                 stops_manager: stop.stops_manager(),
                 moves_primary: stop.primary_timeline.is_some() && self.is_recent(stop.until),
+                active_at: stop.returned_at.unwrap_or(self.now),
                 origin: stop.origin,
             });
         }
@@ -234,13 +238,14 @@ impl<'a> PlannedWork<'a> {
                 node: None,
                 stops_manager: false,
                 moves_primary: true,
+                active_at: switchover.at,
             });
         }
         found
     }
 
-    /// Returns the work from which a cause follows. `subject` is a node's name or `cluster`, and `failed` names the
-    /// nodes that are down although no stop is in effect.
+    /// Returns the latest work from which a cause follows. `subject` is a node's name or `cluster`, and `failed` names
+    /// the nodes that are down although no stop is in effect.
     pub fn behind_cause(self, code: CauseCode, subject: &str, failed: &[&str]) -> Option<Origin> {
         let mut failed = failed.to_vec();
         failed.retain(|node| self.drill_against_manager(node).is_none());
@@ -258,7 +263,8 @@ impl<'a> PlannedWork<'a> {
                 || (MANAGER_SYMPTOMS.contains(&code) && is_own && work.stops_manager)
                 || (PEER_SYMPTOMS.contains(&code) && work.stops_manager)
         };
-        self.disturbances().into_iter().find(explains).map(|work| work.origin)
+        let explanations = self.disturbances().into_iter().filter(explains);
+        explanations.max_by_key(|work| work.active_at).map(|work| work.origin)
     }
 }
 

@@ -346,6 +346,20 @@ fn planned_stop_excuses_neither_another_node_nor_an_unrelated_cause() {
 }
 
 #[test]
+fn cause_belongs_to_the_latest_work_that_explains_it() {
+    let mut cluster = Cluster::new();
+    let mut earlier = cluster.stop(2, StopKind::ManagerRestart);
+    earlier.origin.trigger = Trigger::RollingRestart;
+    cluster.start(2, earlier);
+    cluster.declare(2, true);
+    cluster.wait(20);
+    cluster.stop(3, StopKind::ManagerStop);
+    cluster.events();
+    cluster.causes = vec![Cause::new(CauseCode::NoRedundancy, "cluster/redundancy", "", None)];
+    cluster.expect(&[(EventKind::CauseStarted, Trigger::Command)]);
+}
+
+#[test]
 fn drill_is_announced_and_owns_only_its_own_fault() {
     let mut cluster = Cluster::new();
     cluster.inject("kill", "node1");
