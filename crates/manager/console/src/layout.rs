@@ -242,10 +242,10 @@ fn render_menu(
 fn render_node_icons(cluster: Option<&ClusterStatus>) -> Markup {
     html! {
         span.trio {
-            @for node in cluster.iter().flat_map(|cluster| &cluster.nodes) {
-                @let (icon, description) = node_status(node);
+            @if let Some(cluster) = cluster { @for node in &cluster.nodes {
+                @let (icon, description) = node_status(cluster, node);
                 (icon.with_aria_label(&format!("{}: {description}", node.name)))
-            }
+            } }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Status icons. Each status has the same icon on every page.
 
 use conclave_model::{Event, Execution, ExecutionStatus, HealthStatus, Operation, OperationState};
-use conclave_status::{Health, NodeStatus};
+use conclave_status::{ClusterStatus, Health, NodeStatus};
 use maud::{Markup, PreEscaped, html};
 
 /// The icon and colour of a status.
@@ -121,9 +121,12 @@ pub(crate) fn health_status(status: HealthStatus) -> (StatusIcon, &'static str) 
     }
 }
 
-pub(crate) fn node_status(node: &NodeStatus) -> (StatusIcon, &'static str) {
+pub(crate) fn node_status(cluster: &ClusterStatus, node: &NodeStatus) -> (StatusIcon, &'static str) {
     match node.status {
         _ if node.is_starting => (StatusIcon::InProgress, "Starting"),
+        _ if node.report.is_none() && cluster.stopped_nodes.contains_key(&node.name) => {
+            (StatusIcon::Stopped, "Stopped")
+        }
         _ if node.report.is_none() => (StatusIcon::Failed, "Down"),
         Health::Healthy => (StatusIcon::Active, "Healthy"),
         Health::Degraded => (StatusIcon::Warning, "Degraded"),

@@ -309,7 +309,8 @@ fn render_restart(restart: &RollingRestart) -> Markup {
 }
 
 fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, buttons: &Markup) -> Markup {
-    let (icon, caption) = node_status(node);
+    let (icon, caption) = node_status(status, node);
+    let is_stopped = node.report.is_none() && status.stopped_nodes.contains_key(&node.name);
     let now = clock::now();
     let is_down = node.report.is_none() && !node.is_starting;
     let last_seen = status.last_seen(&node.name);
@@ -326,6 +327,7 @@ fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, 
                 div.title {
                     h2 { span.state { (icon.with_aria_label(caption)) (node.name) } }
                     @if node.is_starting { span.tag { "Starting" } }
+                    @else if is_stopped { span.tag { "Stopped" } }
                     @else if is_down {
                         span.ill { "Down" @if let Some(since) = down_since { " for " (format_duration(since, now)) } }
                     }
@@ -355,6 +357,9 @@ fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, 
                 p.dim.small { "Version " (report.version) }
             } @else if node.is_starting {
                 p { "The manager is starting, and rejoins automatically." }
+                div {}
+            } @else if is_stopped {
+                p { "The manager was stopped cleanly, and rejoins when it starts again." }
                 div {}
             } @else {
                 p {
