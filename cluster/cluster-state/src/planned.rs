@@ -71,7 +71,7 @@ pub struct PlannedStop {
     pub returned_at: Option<Timestamp>,
     /// The Raft term, if the node was the leader.
     pub leader_term: Option<u64>,
-    /// The timeline, if the node was the primary. A primary that has stopped never continues its timeline.
+    /// The timeline, if the node was the primary. Only a primary without standbys continues it after the stop.
     pub primary_timeline: Option<u32>,
 }
 

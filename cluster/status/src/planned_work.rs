@@ -136,6 +136,7 @@ impl<'a> PlannedWork<'a> {
         }
         if let Some(stop) = self.state.planned_stop(change.former)
             && stop.primary_timeline == Some(change.former_timeline)
+            && stop.returned_at.is_none_or(|at| self.is_recent(at))
         {
             return stop.origin;
         }

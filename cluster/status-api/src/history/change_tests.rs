@@ -360,6 +360,18 @@ fn cause_belongs_to_the_latest_work_that_explains_it() {
 }
 
 #[test]
+fn old_restart_of_a_primary_that_kept_its_timeline_does_not_excuse_a_failover() {
+    let mut cluster = Cluster::new();
+    let stop = cluster.stop(1, StopKind::ManagerRestart);
+    cluster.start(1, stop);
+    cluster.declare(1, true);
+    cluster.events();
+    cluster.wait(3600);
+    cluster.fail_over(2);
+    cluster.expect(&[(EventKind::PrimaryChanged, Trigger::Failure)]);
+}
+
+#[test]
 fn drill_is_announced_and_owns_only_its_own_fault() {
     let mut cluster = Cluster::new();
     cluster.inject("kill", "node1");

@@ -102,6 +102,8 @@ async fn assert_nothing_looks_like_a_failure(test: &TestCluster, number: u8, aft
     let is_move_or_stop = |event: &&HistoryEvent| match event.kind {
         EventKind::CauseStarted | EventKind::CauseEnded => event.code.is_some_and(|code| symptoms.contains(&code)),
         EventKind::WritesPaused => false,
+        // A former primary may have to rewind its database.
+        EventKind::IrreversibleStep => event.origin.trigger != Trigger::Automatic,
         _ => true,
     };
     for event in events.iter().filter(is_move_or_stop) {
@@ -268,7 +270,7 @@ async fn restart_of_a_single_node_is_a_planned_outage_and_its_crash_is_not() {
     let has_exited = || async { test.cluster.manager(1).is_none().then_some(()) };
     wait_for("the killed manager to exit", TIMEOUT, has_exited).await;
     test.cluster.start(1).await.unwrap();
-    history.expect(EventKind::PrimaryChanged, Trigger::Failure, None).await;
+    history.expect(EventKind::LeaderElected, Trigger::Failure, None).await;
     history.expect(EventKind::WritesPaused, Trigger::Failure, None).await;
     assert!(availability(&test, 1).await.unplanned_outage_seconds > 0.0);
 }
