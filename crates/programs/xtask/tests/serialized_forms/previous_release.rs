@@ -27,6 +27,8 @@ const REVIEWED_CHANGES: &[&str] = &[
     "workdirs::Action.AdoptLease",
     // Version 0.6 takes its absence for `false`, and then repeats an operation without undoing it first.
     "workflow::OperationTask.is_reset",
+    // This is a part of a report. Version 0.6 reads it as `unable`, and also gives the virtual IP to another node.
+    "status::Eligibility.no_broker",
     // Version 0.6 always sends these fields.
     "consensus::Inspection.data_nodes",
     "consensus::Inspection.files_version",
