@@ -8,7 +8,7 @@ mod wait;
 use std::net::IpAddr;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use conclave_config::{DEFAULT_FILE, Host, NodeConfig, Ports, VirtualIpSection};
 use conclave_consensus::FIRST_NODE_ID;
 use conclave_net::NodeIdentity;
