@@ -50,6 +50,8 @@ fn start_prometheus(dir: &Path) -> tokio::process::Child {
     std::fs::write(dir.join("prometheus.yml"), config.replace("15s", "2s")).unwrap();
     std::fs::copy(shipped.join("alerts.yml"), dir.join("alerts.yml")).unwrap();
     let mut command = tokio::process::Command::new("prometheus");
+    // Debian's build would otherwise use the system's configuration and storage.
+    command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
     command.args(["--log.level=error", "--web.listen-address", PROMETHEUS]);
     command.current_dir(dir).stdin(Stdio::null());
     command.kill_on_drop(true).spawn().unwrap()
