@@ -14,10 +14,10 @@ const UNLISTED: [(&str, &str); 4] = [
     ),
     (
         "they only read",
-        "status, doctor, config check, admin broker-login, cluster nodes, cluster status, cluster watch, cluster history, \
+        "status, doctor, config check, admin broker-login, cluster nodes, cluster status, cluster watch, \
          cluster settings show, cluster settings list, cluster settings export, cluster join-token list, backup list, \
          backup check, backup hold list, files status, files ls, files cat, files versions, files quarantine list, \
-         consul token, consul app-token list, database login list, database lost-writes list",
+         cluster history, consul token, consul app-token list, database login list, database lost-writes list",
     ),
     (
         "they only copy data to a path that the operator names",

@@ -99,6 +99,12 @@ fn repeat_credentials(playbook: &mut Playbook) {
 }
 
 fn repeat_settings(playbook: &mut Playbook) {
+    // This comes before the first removal of a node, which prepares a CA.
+    playbook.refuse(
+        1,
+        "cluster certificates replace-authority --clients-know-it",
+        "no next CA",
+    );
     playbook.write("settings.yaml", "workflows: {task_retries: 8}");
     for line in [
         "cluster settings set workflows.task_retries 7",
@@ -166,13 +172,13 @@ fn repeat_backups(playbook: &mut Playbook) {
     playbook.twice(1, "backup disable");
 }
 
+/// The earlier removals of nodes have prepared the next CA.
 async fn repeat_certificates(playbook: &mut Playbook<'_>) {
     let replace = "cluster certificates replace-authority --clients-know-it";
-    playbook.refuse(1, replace, "no next CA");
-    playbook.expect(1, "cluster certificates rotate", true);
     let replaced = wait_for("the next CA", TIMEOUT, || async { playbook.call(1, replace).ok() }).await;
     assert_eq!(replaced["changed"], true);
     playbook.repeat(1, replace);
+    playbook.expect(1, "cluster certificates rotate", true);
 
     let request = "req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out chain.pem -subj /CN=manager.example.org";
     let mut openssl = Command::new("openssl");

@@ -186,7 +186,8 @@ mod tests {
         ),
         (
             "they change nothing and show no credential",
-            "status, doctor, support-bundle, config check, cluster nodes, cluster status, cluster watch, cluster history, \
+            "status, doctor, support-bundle, config check, cluster nodes, cluster status, cluster watch, \
+             cluster history, \
              cluster settings show, cluster settings list, cluster settings export, cluster join-token list, \
              backup list, backup check, backup hold list, files status, files ls, files cat, files versions, \
              files quarantine list, consul app-token list, database login list, database lost-writes list",
