@@ -120,8 +120,8 @@ async fn cluster_recovers_from_losing_a_majority_and_then_all_nodes() {
         (&4.into(), &created["cluster_id"]),
         "{restored}"
     );
-    let twice = cluster_command(&test, 1, &["restore", &backup.to_string_lossy()]).unwrap_err();
-    assert!(twice.contains("belongs to node 4"), "{twice}");
+    let twice = cluster_command(&test, 1, &["restore", &backup.to_string_lossy()]).unwrap();
+    assert_eq!(twice["changed"], false);
     test.cluster.start(1).await.unwrap();
     if let Err(error) = test.cluster.wait_serving(1, TIMEOUT).await {
         test.fail(&error);
