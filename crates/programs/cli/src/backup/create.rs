@@ -73,6 +73,7 @@ pub(super) async fn run(node: &NodeArgs, role: TargetRole, keep: Option<u64>, ve
         None => None,
     };
     let mut value = manifest_json(&manifest);
+    value["changed"] = json!(true);
     value["verified"] = json!(verify);
     value["pruned"] = json!(pruned);
     value["has_files"] = json!(has_files);

@@ -158,16 +158,22 @@ async fn release(selection: &Selection) -> Result<()> {
         hold.store.held_executions_release(&operator(), &ids).await?;
         format!("released {} executions; the rest of the work is still held", ids.len())
     };
-    selection
-        .node
-        .print_result(&json!({"released": ids, "held": !selection.all}), &text);
+    let is_changed = hold.local.is_held() || !ids.is_empty();
+    let value = json!({"changed": is_changed, "released": ids, "held": !selection.all});
+    selection.node.print_result(&value, &text);
     Ok(())
 }
 
 async fn cancel(selection: &Selection) -> Result<()> {
     let hold = Hold::read(&selection.node).await?;
-    ensure!(hold.local.is_held(), "this cluster is not held");
     let ids = hold.select(selection)?;
+    if !hold.local.is_held() {
+        let value = json!({"changed": false, "cancelled": [], "disabled_schedules": []});
+        selection
+            .node
+            .print_result(&value, "this cluster is not held, so nothing was cancelled");
+        return Ok(());
+    }
     hold.store.held_executions_cancel(&operator(), &ids).await?;
     let mut schedules = Vec::new();
     if selection.all {
@@ -179,8 +185,8 @@ async fn cancel(selection: &Selection) -> Result<()> {
         ids.len(),
         schedules.len()
     );
-    selection
-        .node
-        .print_result(&json!({"cancelled": ids, "disabled_schedules": schedules}), &text);
+    let is_changed = !ids.is_empty() || !schedules.is_empty();
+    let value = json!({"changed": is_changed, "cancelled": ids, "disabled_schedules": schedules});
+    selection.node.print_result(&value, &text);
     Ok(())
 }
