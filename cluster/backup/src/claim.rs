@@ -5,8 +5,8 @@
 //! prune each other's backups. The first cluster therefore claims the identifier, and other clusters only have read
 //! access.
 //!
-//! Each of a cluster's two targets has its own claim, and a takeover may reach only one. The claim with the higher epoch
-//! then counts, and its owner copies it to the other target when that becomes reachable.
+//! Each of a cluster's two targets has its own claim, and a takeover may reach only one. The claim with the higher
+//! epoch then counts, and its owner copies it to the other target when that becomes reachable.
 
 use std::collections::BTreeSet;
 

@@ -15,7 +15,7 @@ fn is_outdated(claim: &Claim, state: &ClusterState) -> bool {
     state.supports(Feature::ExtendedBackups) && claim.epoch < state.setting_or_default(&CLAIM_EPOCH)
 }
 
-/// Returns the claim that this cluster, whose name is `owner`, must write in place of the stored one. That one is either
+/// Returns the claim that this cluster, whose name is `owner`, must write in place of the stored one. That one is
 /// outdated, or has a name from before a recovery. The cluster that it names then finds that it is superseded.
 pub(crate) fn inherit(state: &ClusterState, claim: &Claim, owner: &str) -> Option<Claim> {
     let unfinished = claim.owner.strip_suffix(&unfinished_owner(""));

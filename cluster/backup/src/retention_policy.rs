@@ -36,8 +36,8 @@ impl RetentionPolicy {
         }
     }
 
-    /// Returns the first backup of each of the latest days, weeks and months that have one. An outage therefore does not
-    /// use the numbers up, and a backup stays chosen until its period expires.
+    /// Returns the first backup of each of the latest days, weeks and months that have one. An outage therefore does
+    /// not use the numbers up, and a backup stays chosen until its period expires.
     pub(crate) fn long_term<'a>(self, ids: &BTreeSet<&'a String>, now: Timestamp) -> BTreeSet<&'a String> {
         let periods: [(usize, fn(Date) -> Date); 3] = [
             (self.daily, |date| date),

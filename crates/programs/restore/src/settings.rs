@@ -71,8 +71,8 @@ fn key_in_other_role(key: &str) -> String {
 /// Returns a warning if the restored cluster has a target that the restore had no way to compare.
 pub(crate) fn describe_unread_target(config: &NodeConfig, state: &ClusterState) -> Option<String> {
     let has_second = matches!(state.known_target(TargetRole::Second), Ok(Some(_)));
-    let warning = "the cluster has another backup target, which is now its second one. If that still exists, it may have \
-        newer data: compare `conclave backup list --second`. Otherwise, remove it once the node runs";
+    let warning = "the cluster has another backup target, which is now its second one. If that still exists, it may \
+        have newer data: compare `conclave backup list --second`. Otherwise, remove it once the node runs";
     (has_second && config.backup_target(TargetRole::Second).is_none()).then(|| warning.to_owned())
 }
 
