@@ -8,6 +8,9 @@ use jiff::{Timestamp, ToSpan};
 
 use crate::schedule::is_in_future;
 
+/// Returns the first day of the period that contains a date.
+type PeriodStart = fn(Date) -> Date;
+
 /// The numbers of backups that a pruning keeps.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RetentionPolicy {
@@ -39,7 +42,7 @@ impl RetentionPolicy {
     /// Returns the first backup of each of the latest days, weeks and months that have one. An outage therefore does
     /// not use the numbers up, and a backup stays chosen until its period expires.
     pub(crate) fn long_term<'a>(self, ids: &BTreeSet<&'a String>, now: Timestamp) -> BTreeSet<&'a String> {
-        let periods: [(usize, fn(Date) -> Date); 3] = [
+        let periods: [(usize, PeriodStart); 3] = [
             (self.daily, |date| date),
             (self.weekly, monday_of),
             (self.monthly, Date::first_of_month),
