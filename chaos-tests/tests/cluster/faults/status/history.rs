@@ -201,6 +201,12 @@ async fn planned_work_names_its_account_and_only_a_crash_looks_like_a_failure() 
         assert!(!is_setup || event.origin.account.is_some(), "{event:?}");
     }
     history.skip_recorded().await;
+    // On a busy machine, the first leader can step down while the database is being prepared.
+    if run_as_alice(&test, 1, "set-active node1")["changed"] == true {
+        history
+            .expect(EventKind::LeaderElected, Trigger::Command, Some("alice"))
+            .await;
+    }
     let after_setup = history.last_id;
 
     move_through_every_interface(&test, &mut history).await;
