@@ -75,7 +75,7 @@ pub(crate) fn supersedes(claim: &Claim, state: &ClusterState, owner: &str) -> bo
 #[cfg(test)]
 mod tests {
     use conclave_cluster_state::settings::CLUSTER_VERSION;
-    use conclave_cluster_state::{Proposal, RequestId};
+    use conclave_cluster_state::{NodePorts, Proposal, RequestId, Response};
 
     use super::*;
 
@@ -85,13 +85,23 @@ mod tests {
     fn apply(state: &mut ClusterState, command: Command) {
         let request = RequestId(uuid::Uuid::new_v4());
         let proposal = Proposal::new(request, jiff::Timestamp::UNIX_EPOCH, command);
-        let _response = state.apply(1, proposal);
+        let response = state.apply(1, proposal);
+        assert!(!matches!(response, Response::Refused(_)), "{response:?}");
     }
 
     fn site(unclaimed: Option<Unclaimed>) -> ClusterState {
         let mut state = ClusterState::default();
-        apply(&mut state, CLUSTER_VERSION.put(&conclave_types::CLUSTER_VERSION));
-        apply(&mut state, CLAIM_EPOCH.put(&1));
+        let version = CLUSTER_VERSION.entry(&conclave_types::CLUSTER_VERSION);
+        let bootstrap = Command::Bootstrap {
+            cluster_id: "cluster".into(),
+            ca_certificate: String::new(),
+            sealed_ca_key: Vec::new(),
+            node_name: "node1".into(),
+            address: "192.0.2.1".into(),
+            ports: NodePorts::default(),
+            settings: [version, CLAIM_EPOCH.entry(&1)].into_iter().collect(),
+        };
+        apply(&mut state, bootstrap);
         if let Some(reason) = unclaimed {
             apply(&mut state, UNCLAIMED.put(&reason));
         }

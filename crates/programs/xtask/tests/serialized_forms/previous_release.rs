@@ -23,6 +23,10 @@ const REVIEWED_CHANGES: &[&str] = &[
     // These are optional parameters of a request, which no node sends to another one.
     "status-api::HistoryQuery.since",
     "status-api::HistoryQuery.until",
+    // PostgreSQL writes this file, and has always included these fields.
+    "backup::PostgresManifest.Files",
+    "backup::WalRange.End-LSN",
+    "backup::WalRange.Start-LSN",
     // A worker only sent it for an operation that version 0.3 had started.
     "workdirs::Action.AdoptLease",
     // Version 0.6 takes its absence for `false`, and then repeats an operation without undoing it first.
