@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{BackupDir, RECOVER, api, assert_fails, run, start, wait_for_causes, wait_for_recovery_point, wipe};
 
-async fn write(test: &TestCluster, node: u8, name: &str) {
+pub(super) async fn write(test: &TestCluster, node: u8, name: &str) {
     api(test, node, "PUT", &format!("secrets/{name}"), json!({"value": name})).await;
     run(
         test,

@@ -7,7 +7,8 @@ use conclave_runtime::clock;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{BackupDir, RECOVER, api, assert_fails, run, set_section, start, wait_for_causes};
+use super::one_history::write;
+use super::{BackupDir, RECOVER, assert_fails, run, set_section, start, wait_for_causes};
 
 const FIRST: &str = "archive";
 const SECOND: &str = "second_archive";
@@ -34,15 +35,6 @@ async fn wait_until_restorable(test: &TestCluster, node: u8, component: &str) ->
     };
     test.wait_for_status(node, &format!("a later recovery point of {component}"), is_later)
         .await
-}
-
-async fn write(test: &TestCluster, node: u8, name: &str) {
-    api(test, node, "PUT", &format!("secrets/{name}"), json!({"value": name})).await;
-    run(
-        test,
-        node,
-        &["files", "put", "/etc/passwd", &format!("global-resources/{name}")],
-    );
 }
 
 fn configure(test: &TestCluster, target: &Path, options: &[&str]) -> Result<Value, String> {
@@ -138,7 +130,7 @@ async fn take_over_from_second_target(test: &TestCluster, first: &BackupDir, sec
     assert!(!test.is_ready(1).await);
     test.cluster.down(false, &Quiet).await.unwrap();
 
-    // The new site takes that target over by itself.
+    // The new site takes that target over without another claim.
     start(test, 3).await;
     write(test, 3, "moved").await;
     let now = clock::now();
