@@ -31,7 +31,7 @@ pub enum Trigger {
     Drill,
     /// A signal that stops or reloads a manager, as `systemctl` sends it.
     Signal,
-    /// The cluster acted by itself, for example to repair a node.
+    /// The cluster acted automatically, for example to repair a node.
     Automatic,
     /// A health check found a problem that no planned work explains, or its end.
     HealthCheck,

@@ -50,7 +50,7 @@ impl PlannedTransfer {
     }
 }
 
-/// The process that a planned stop ends, and whether it starts again by itself.
+/// The process that a planned stop ends, and whether it restarts automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StopKind {
@@ -84,7 +84,7 @@ impl PlannedStop {
         self.kind != StopKind::PostgresRestart
     }
 
-    /// Returns whether a node that is still absent at `time` should have returned by itself.
+    /// Returns whether a node that is still absent at `time` should have restarted.
     pub fn is_overdue_at(&self, time: Timestamp) -> bool {
         self.kind != StopKind::ManagerStop && time.duration_since(self.until) > RESTART_TIMEOUT
     }

@@ -69,7 +69,7 @@ pub struct IrreversibleStep {
     pub subject: String,
     /// The action and its evidence.
     pub text: String,
-    /// The command or the request that took the step. It is absent if a manager acted by itself.
+    /// The command or the request that took the step. It is absent if the step was automatic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
 }

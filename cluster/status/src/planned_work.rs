@@ -195,7 +195,7 @@ impl<'a> PlannedWork<'a> {
         (size > 1 && running < Quorum::of(size).majority()).then(|| latest.origin.clone())
     }
 
-    /// Returns why the cluster moves the roles away from a running node by itself.
+    /// Returns why the cluster automatically moves the roles away from a running node.
     fn avoidance_of(self, name: &str) -> Option<Origin> {
         let node = self.state.nodes().values().find(|node| node.name == name)?;
         let reason = match self.state.data_nodes().replacement_of(node.id) {

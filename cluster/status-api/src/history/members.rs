@@ -52,7 +52,7 @@ impl Changes<'_> {
             let node = self.state.nodes().values().find(|node| node.name == step.subject)?;
             DATABASE_REBUILD.of(node.id).key().to_owned()
         } else if step.kind == StepKind::NodeRemoved.name() {
-            // A manager removes a node by itself only for a replacement, which the latest join has requested.
+            // A manager removes a node automatically only for a replacement, which the latest join has requested.
             return Some(self.latest_join_origin());
         } else {
             return None;
