@@ -60,6 +60,9 @@ pub struct Origin {
     pub trigger: Trigger,
     /// The operating system's account for a command, or the user for a request to the REST API.
     pub account: Option<String>,
+    /// Whether the account is a user of the REST API. The status API names such a user only to administrators.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_api_user: bool,
     /// The ID of the drill.
     pub drill: Option<u64>,
     /// Details for people, such as the command and its node, or the observation behind a failover.
@@ -75,7 +78,27 @@ impl Origin {
     }
 
     pub fn rest_api(user: &str) -> Self {
-        Self::new(Trigger::RestApi).by(user)
+        Self {
+            is_api_user: true,
+            ..Self::new(Trigger::RestApi).by(user)
+        }
+    }
+
+    /// Attributes this change to the account behind an earlier request.
+    #[must_use]
+    pub fn by_account_of(self, request: &Self) -> Self {
+        Self {
+            account: request.account.clone(),
+            is_api_user: request.is_api_user,
+            ..self
+        }
+    }
+
+    /// Removes what a reader without a login must not see: the name of a user is half of its credentials.
+    pub fn redact(&mut self) {
+        if self.is_api_user {
+            self.account = None;
+        }
     }
 
     #[must_use]

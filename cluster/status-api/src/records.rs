@@ -3,14 +3,14 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{Path, Query, State};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{Html, IntoResponse, Json, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 use conclave_cluster_state::settings::SettingError;
 use conclave_runtime::clock;
-use conclave_status::{DrillReport, Period, PrimaryChangeRecord, SignedDrillReport};
+use conclave_status::{Administrator, DrillReport, Period, PrimaryChangeRecord, SignedDrillReport};
 use futures::{StreamExt, stream};
 use http::{HeaderMap, StatusCode, header};
 use jiff::Timestamp;
@@ -69,13 +69,18 @@ struct HistoryStreamQuery {
     after: u64,
 }
 
-async fn history(State(api): State<StatusApi>, Query(query): Query<HistoryQuery>) -> Result<Response, Failure> {
+async fn history(
+    State(api): State<StatusApi>,
+    Query(query): Query<HistoryQuery>,
+    administrator: Option<Extension<Administrator>>,
+) -> Result<Response, Failure> {
+    let reader = administrator.as_deref().copied();
     let period = query.period().map_err(|reason| (StatusCode::BAD_REQUEST, reason))?;
     let state = api.consensus.state().borrow().clone();
     if let Some(period) = period {
-        return encode_large(move || archive::search(&state, period.from, period.to, query.after)).await;
+        return encode_large(move || archive::search(&state, period.from, period.to, query.after, reader)).await;
     }
-    let items: Result<_, _> = events_after(&state, query.after).collect();
+    let items: Result<_, _> = events_after(&state, query.after, reader).collect();
     let page = HistoryPage {
         items: items.map_err(undecodable)?,
         last_id: Head::read(&state).map_err(undecodable)?.last_id,
@@ -117,7 +122,7 @@ async fn history_stream(
     let batches = stream::unfold((api.consensus.state(), after), |(mut states, after)| async move {
         loop {
             let state = states.borrow_and_update().clone();
-            let events: Result<Vec<HistoryEvent>, _> = events_after(&state, after).collect();
+            let events: Result<Vec<HistoryEvent>, _> = events_after(&state, after, None).collect();
             let events = events
                 .inspect_err(|error| tracing::warn!(%error, "failed to stream the history"))
                 .ok()?;
@@ -163,9 +168,18 @@ pub(crate) fn undecodable(error: SettingError) -> Failure {
     (StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
 }
 
-async fn primary_changes(State(api): State<StatusApi>) -> Result<Json<Vec<PrimaryChangeRecord>>, Failure> {
+async fn primary_changes(
+    State(api): State<StatusApi>,
+    administrator: Option<Extension<Administrator>>,
+) -> Result<Json<Vec<PrimaryChangeRecord>>, Failure> {
     let state = api.consensus.state().borrow().clone();
-    PrimaryChangeRecord::all(&state).map(Json).map_err(undecodable)
+    let mut changes = PrimaryChangeRecord::all(&state).map_err(undecodable)?;
+    if administrator.is_none() {
+        for origin in changes.iter_mut().filter_map(|change| change.origin.as_mut()) {
+            origin.redact();
+        }
+    }
+    Ok(Json(changes))
 }
 
 #[derive(Deserialize)]

@@ -188,7 +188,7 @@ fn openapi() -> Value {
             "node3 is down".into(),
             Origin::new(Trigger::Failure).because("it does not respond to the leader"),
         )
-        .published()
+        .published(None)
     };
     let live = ClusterEvent {
         number: 7,

@@ -1,14 +1,15 @@
-//! Removes other systems' error texts from the status, which needs no login. This module does no I/O.
+//! Removes other systems' error texts and the names of users from the status, which needs no login. This module does no
+//! I/O.
 //!
 //! A storage service, a database or the kernel can put anything into an error, including a credential that it was sent.
 
 use crate::details::{ArchiveDetails, ManagedPostgres, Optional, PostgresDetails};
-use crate::{Cause, CauseCode, ClusterStatus, Component, Components};
+use crate::{Cause, CauseCode, ClusterStatus, Component, Components, Origin};
 
 /// The text that replaces an error in a component's details.
 pub const REDACTED: &str = "`conclave status --json` on a node shows this error";
 
-/// The extension of an HTTP request whose sender may read the error texts.
+/// The extension of an HTTP request whose sender may read the error texts and the names of users.
 #[derive(Debug, Clone, Copy)]
 pub struct Administrator;
 
@@ -90,6 +91,7 @@ impl ClusterStatus {
     #[must_use]
     pub fn redacted(mut self) -> Self {
         self.causes.iter_mut().for_each(redact_cause);
+        self.stopped_nodes.values_mut().for_each(Origin::redact);
         for node in &mut self.nodes {
             node.causes.iter_mut().for_each(redact_cause);
             if let Some(report) = &mut node.report {
@@ -163,6 +165,7 @@ fn redact_components(parts: &mut Components) {
             REDACTED.clone_into(&mut restart.message);
         }
         redact(&mut restart.failure);
+        restart.requested_by.iter_mut().for_each(Origin::redact);
     }
     for (_, server) in details(&mut parts.servers).into_iter().flatten() {
         redact(&mut server.last_failure);
@@ -229,6 +232,9 @@ mod tests {
         let mut document = json!(released);
         assert!(mark_errors(&mut document) > 100);
         document["nodes"][0]["report"]["parts"]["restart"]["details"]["message"] = json!(MARKER);
+        let user = Origin::rest_api(MARKER);
+        document["nodes"][0]["report"]["parts"]["restart"]["details"]["requested_by"] = json!(user);
+        document["stopped_nodes"] = json!({"node2": user});
         let marked: ClusterStatus = serde_json::from_value(document).unwrap();
         assert!(json!(marked).to_string().contains(MARKER));
         let public = json!(marked.redacted()).to_string();

@@ -10,6 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use conclave_cluster_state::settings::{HISTORY_ARCHIVED, SettingError, SettingFamily, history_day};
 use conclave_cluster_state::{ClusterState, Command};
+use conclave_status::Administrator;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
@@ -181,6 +182,7 @@ pub(crate) fn search(
     since: Timestamp,
     until: Timestamp,
     after: u64,
+    reader: Option<Administrator>,
 ) -> Result<HistoryPage, SettingError> {
     let is_wanted = |event: &HistoryEvent| event.id > after && (since..until).contains(&event.at);
     let mut days = Vec::from_iter(read_days(state)?);
@@ -208,7 +210,7 @@ pub(crate) fn search(
         items: found
             .into_values()
             .take(PAGE_SIZE)
-            .map(HistoryEvent::published)
+            .map(|event| event.published(reader))
             .collect(),
         last_id: Head::read(state)?.last_id,
         omitted: days.iter().map(|(_, day)| day.omitted).sum(),
@@ -243,7 +245,14 @@ mod tests {
     fn all_pages(log: &Log, since: Timestamp, until: Timestamp) -> Vec<HistoryEvent> {
         let mut events: Vec<HistoryEvent> = Vec::new();
         loop {
-            let page = search(&log.state, since, until, events.last().map_or(0, |event| event.id)).unwrap();
+            let page = search(
+                &log.state,
+                since,
+                until,
+                events.last().map_or(0, |event| event.id),
+                None,
+            )
+            .unwrap();
             events.extend(page.items);
             if !page.has_more {
                 return events;
@@ -289,12 +298,12 @@ mod tests {
         assert_eq!(events[0].text, "quiet day");
         assert_eq!(events.iter().filter(|event| event.text == "rare").count(), 28);
 
-        let busy = search(&log.state, time(1, 0), time(2, 0), 0).unwrap();
+        let busy = search(&log.state, time(1, 0), time(2, 0), 0, None).unwrap();
         assert!(busy.omitted > 0);
         assert_eq!(busy.omitted + busy.items.len(), 151);
         let span = (busy.items[0].at, busy.items.last().unwrap().at);
         assert_eq!(span, (time(1, 0), time(1, 149)));
-        assert_eq!(search(&log.state, time(0, 0), time(1, 0), 0).unwrap().omitted, 0);
+        assert_eq!(search(&log.state, time(0, 0), time(1, 0), 0, None).unwrap().omitted, 0);
     }
 
     #[test]

@@ -228,7 +228,7 @@ fn new_leader_records_the_whole_failover_with_its_trigger() {
     cluster.fail_over(2);
     let events = cluster.events();
     assert_eq!(events[2].failover_trigger, Some(FailoverTrigger::ManagerStopped));
-    let texts: Vec<String> = events.into_iter().map(|event| event.published().text).collect();
+    let texts: Vec<String> = events.into_iter().map(|event| event.published(None).text).collect();
     let expected = [
         "node2 was elected leader in term 2 (unplanned: node1 lost the leadership)",
         "node1 is down (unplanned: it does not respond to the leader)",

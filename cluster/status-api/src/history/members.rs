@@ -79,12 +79,14 @@ impl Changes<'_> {
     fn join_origin(&self, name: &str) -> Origin {
         let origin = Origin::new(Trigger::Command);
         match self.token_creator(name) {
-            Some(account) => origin.by(&account).because("a join with that account's token"),
+            Some(creator) => origin
+                .by_account_of(&creator)
+                .because("a join with that account's token"),
             None => origin.because("a join with a token"),
         }
     }
 
-    fn token_creator(&self, joining_node: &str) -> Option<String> {
+    fn token_creator(&self, joining_node: &str) -> Option<Origin> {
         let token = self.state.setting(&JOIN_ATTEMPT.of(joining_node)).ok()??.token_id;
         let request = match token.ticket_of() {
             Some(reusable) => {
@@ -96,7 +98,7 @@ impl Changes<'_> {
             }
             None => self.state.latest_request(RequestTopic::JoinToken(&token)),
         };
-        request?.origin.account
+        Some(request?.origin).filter(|origin| origin.account.is_some())
     }
 
     fn removal_origin(&self, name: &str) -> Option<Origin> {

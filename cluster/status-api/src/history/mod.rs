@@ -19,7 +19,7 @@ mod webhooks;
 use conclave_cluster_state::settings::{Setting, SettingError, history_event, history_head};
 use conclave_cluster_state::{ClusterState, Origin};
 use conclave_runtime::FailureTimeout;
-use conclave_status::{CauseCode, FailoverTrigger, Severity};
+use conclave_status::{Administrator, CauseCode, FailoverTrigger, Severity};
 use serde::{Deserialize, Serialize};
 
 use changes::Summary;
@@ -110,7 +110,10 @@ impl HistoryEvent {
     }
 
     /// Returns the event as clients see it. Its text names the origin, because a chat message shows only the text.
-    pub(crate) fn published(mut self) -> Self {
+    pub(crate) fn published(mut self, reader: Option<Administrator>) -> Self {
+        if reader.is_none() {
+            self.origin.redact();
+        }
         // Releases up to 0.5 have recorded other systems' error texts.
         if let Some(text) = self.code.and_then(CauseCode::public_description) {
             self.text = match self.kind {
@@ -159,8 +162,9 @@ impl Head {
 pub(crate) fn events_after(
     state: &ClusterState,
     after: u64,
+    reader: Option<Administrator>,
 ) -> impl Iterator<Item = Result<HistoryEvent, SettingError>> + '_ {
-    stored_events_after(state, after).map(|event| event.map(HistoryEvent::published))
+    stored_events_after(state, after).map(move |event| event.map(|event| event.published(reader)))
 }
 
 fn stored_events_after(
@@ -224,7 +228,7 @@ mod tests {
         }
 
         fn ids_after(&self, after: u64) -> Vec<u64> {
-            events_after(&self.state, after)
+            events_after(&self.state, after, None)
                 .map(|event| event.unwrap().id)
                 .collect()
         }
@@ -237,7 +241,9 @@ mod tests {
         assert!(log.ids_after(0).is_empty());
         log.write_event(1, "by the new leader");
         log.write_head(1);
-        let texts: Vec<_> = events_after(&log.state, 0).map(|event| event.unwrap().text).collect();
+        let texts: Vec<_> = events_after(&log.state, 0, None)
+            .map(|event| event.unwrap().text)
+            .collect();
         assert_eq!(texts, ["by the new leader"]);
     }
 
@@ -250,7 +256,7 @@ mod tests {
         });
         log.apply(history_event().of(1).put(&stored));
         log.write_head(1);
-        let event = events_after(&log.state, 0).next().unwrap().unwrap();
+        let event = events_after(&log.state, 0, None).next().unwrap().unwrap();
         assert_eq!(event.subject, "node1/secrets");
         assert_eq!(event.code, Some(CauseCode::ComponentUnhealthy));
         assert_eq!(event.severity, Some(Severity::Warning));

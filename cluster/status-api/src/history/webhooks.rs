@@ -193,7 +193,9 @@ impl Webhook {
         if !state.acts_as_production() {
             return Ok(Step::Idle);
         }
-        let next = events_after(state, last_id).next().transpose()?;
+        let next = events_after(state, last_id, Some(conclave_status::Administrator))
+            .next()
+            .transpose()?;
         let Some((event, facts)) = next.zip(state.facts()) else {
             return Ok(Step::Idle);
         };

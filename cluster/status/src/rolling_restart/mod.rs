@@ -169,10 +169,7 @@ impl RollingRestart {
 
     /// Returns the origin of the drains, switchovers and stops of this restart.
     pub fn step_origin(&self) -> Origin {
-        Origin {
-            account: self.requested_by.as_ref().and_then(|request| request.account.clone()),
-            ..Origin::new(Trigger::RollingRestart)
-        }
+        Origin::new(Trigger::RollingRestart).by_account_of(&self.requested_by.clone().unwrap_or_default())
     }
 
     pub fn is_running(&self) -> bool {

@@ -90,11 +90,10 @@ impl ClusterStatusCache {
         parse_response(self.fetch(path).await?).await
     }
 
-    /// Returns the status with other systems' error texts, which only an administrator may see.
-    pub(crate) async fn detailed_status(&self) -> Result<Arc<ClusterStatus>, ApiError> {
-        let head = Request::get("/v1/cluster/status").extension(Administrator);
-        let response = request(&self.api, head.body(Body::empty()).unwrap_or_default()).await?;
-        parse_response(response).await.map(Arc::new)
+    /// Like [`Self::get`], but with other systems' error texts and users' names, which only an administrator may see.
+    pub(crate) async fn get_detailed<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
+        let head = Request::get(format!("/v1/cluster{path}")).extension(Administrator);
+        parse_response(request(&self.api, head.body(Body::empty()).unwrap_or_default()).await?).await
     }
 
     /// Returns the response of `/v1/cluster/status`, from the cache if it is fresh.

@@ -63,10 +63,15 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Waits for the next event of a kind, and checks its trigger and account.
+    /// Waits for the next event of a kind, and checks its trigger and account. Port 8500 names no user of the REST API.
     async fn expect(&mut self, kind: EventKind, trigger: Trigger, account: Option<&str>) -> HistoryEvent {
         let events = wait_for_event(self.test, self.number, self.last_id, kind).await;
         let event = events.iter().find(|event| event.kind == kind).unwrap().clone();
+        let is_named = event.origin.account.is_some() || event.text.contains("admin");
+        assert!(!(event.origin.is_api_user && is_named), "{event:?}");
+        let complete = run_as_alice(self.test, self.number, "history")["items"].take();
+        let complete: Vec<HistoryEvent> = serde_json::from_value(complete).unwrap();
+        let event = complete.into_iter().find(|other| other.id == event.id).unwrap();
         let origin = (event.origin.trigger, event.origin.account.as_deref());
         assert_eq!(origin, (trigger, account), "{kind:?} in {events:#?}");
         self.last_id = event.id;
@@ -115,6 +120,7 @@ async fn assert_nothing_looks_like_a_failure(test: &TestCluster, number: u8, aft
     let is_expected = outages.all(|outage| outage.planned || outage.cause == OutageCause::DatabaseUnavailable);
     assert!(is_expected && record.failovers.count == 0, "{record:#?}");
     let changes = test.consul(number).json("/v1/cluster/primary-changes").await.unwrap();
+    assert!(!changes.to_string().contains("admin"), "{changes}");
     for change in serde_json::from_value::<Vec<PrimaryChangeRecord>>(changes).unwrap() {
         assert!(change.is_planned && change.trigger.is_none(), "{change:?}");
     }

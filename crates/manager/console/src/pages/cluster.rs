@@ -96,7 +96,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let may = |permission| permissions.is_some_and(|permissions| permissions.allows(permission));
     // The status is read last, so that it includes an outage that began while the page was loading.
     let status = match may(Permission::ClusterConfigUpdate) {
-        true => statuses.detailed_status().await?,
+        true => Arc::new(statuses.get_detailed("/status").await?),
         false => statuses.status().await?,
     };
     let maintenance = maintenance.filter(|maintenance| maintenance.status != MaintenanceStatus::Deactivated);

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use axum::response::Response;
+use conclave_auth::Permission;
 use conclave_model::{Backup, List, Switch, Time};
 use conclave_status::{ClusterStatus, DrillOutcome, DrillReport, Origin, Outage, PrimaryChangeRecord, Severity};
 use conclave_types::format_size;
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use super::actions::response_or_error;
 use super::availability::{self, format_seconds};
@@ -58,8 +60,19 @@ impl HistoryEvent {
 }
 
 /// Returns the events, oldest first. The history records a cause some seconds after its start.
+async fn load_record<T: DeserializeOwned>(visitor: &Visitor, path: &str) -> Result<T, ApiError> {
+    let cluster = &visitor.console.cluster;
+    let permissions = cluster.unless_database_is_down(visitor.permissions()).await;
+    match permissions {
+        Some(Ok(permissions)) if permissions.allows(Permission::ClusterConfigUpdate) => {
+            cluster.get_detailed(path).await
+        }
+        _ => cluster.get(path).await,
+    }
+}
+
 async fn load_events(visitor: &Visitor) -> Result<Vec<HistoryEvent>, ApiError> {
-    let mut history: History = visitor.console.cluster.get("/history").await?;
+    let mut history: History = load_record(visitor, "/history").await?;
     history.items.sort_by_key(|event| event.at);
     Ok(history.items)
 }
@@ -113,7 +126,7 @@ pub(super) async fn render_records(
     backups: Option<Result<List<Backup>, ApiError>>,
 ) -> Result<Markup, ApiError> {
     let events = load_events(visitor).await?;
-    let changes: Vec<PrimaryChangeRecord> = visitor.console.cluster.get("/primary-changes").await?;
+    let changes: Vec<PrimaryChangeRecord> = load_record(visitor, "/primary-changes").await?;
     let listed: Vec<Switch> = match switches {
         Some(switches) => switches.items.clone(),
         None => changes.iter().take(LISTED_CHANGES).map(switch_without_pause).collect(),
