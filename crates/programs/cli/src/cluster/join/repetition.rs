@@ -34,7 +34,7 @@ fn read_lines(file: &Path) -> Result<Vec<String>> {
 
 fn write_lines(file: &Path, lines: &[String]) -> Result<()> {
     let text = lines.join("\n") + "\n";
-    let written = conclave_runtime::durable::write(file, text.as_bytes(), 0o644);
+    let written = conclave_runtime::durable::write(file, text.as_bytes(), 0o600);
     written.with_context(|| format!("failed to update {}", file.display()))
 }
 
