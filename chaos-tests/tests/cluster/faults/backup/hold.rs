@@ -170,6 +170,11 @@ async fn check_restored_copy(production: &Production) {
         "is not held",
     );
     run(test, 1, &["backup", "hold", "cancel", cancelled]);
+    for (action, id) in [("release", released), ("cancel", cancelled)] {
+        let repeated = run(test, 1, &["backup", "hold", action, id]);
+        assert_eq!(repeated["changed"], false, "{action}");
+    }
+    assert_fails(test, 1, &["backup", "hold", "release", cancelled], "is not held");
     // The queued execution could start now, and the schedule has been due several times when this script ends.
     explicit.run(&api.0, "sleep 5").await;
     test.wait_for_status(1, "no failing job", has_no_failing_job).await;

@@ -97,6 +97,12 @@ impl Store {
         transaction.commit().await
     }
 
+    /// Returns the status of an execution of any tenant, or `None` if there is no such execution.
+    pub async fn execution_status_in_any_tenant(&self, id: ExecutionId) -> Result<Option<String>, StoreError> {
+        let sql = "SELECT (SELECT status FROM executions WHERE id = $1)";
+        Ok(self.client().await?.read_one(sql, &[&id.0]).await?.get(0))
+    }
+
     /// Lists the held work. It is empty if the cluster is not held.
     pub async fn held_work(&self) -> Result<HeldWork, StoreError> {
         let client = self.client().await?;

@@ -63,14 +63,33 @@ impl Hold {
         })
     }
 
-    fn select(&self, selection: &Selection) -> Result<Vec<ExecutionId>> {
+    /// Returns the selected executions that are held. Any other one must be where the action would have left it.
+    async fn select(&self, selection: &Selection, action: Action) -> Result<Vec<ExecutionId>> {
         let held: Vec<Uuid> = self.work.executions.iter().map(|execution| execution.id).collect();
-        if let Some(unknown) = selection.executions.iter().find(|id| !held.contains(id)) {
-            bail!("execution {unknown} is not held: `conclave backup hold list` shows the held ones");
+        let requested = if selection.all { &held } else { &selection.executions };
+        let (selected, others): (Vec<_>, Vec<_>) = requested
+            .iter()
+            .copied()
+            .map(ExecutionId)
+            .partition(|id| held.contains(&id.0));
+        for id in others {
+            let Some(status) = self.store.execution_status_in_any_tenant(id).await? else {
+                bail!("there is no execution {id}: `conclave backup hold list` shows the held ones");
+            };
+            let is_cancelled = status.contains("cancel");
+            ensure!(
+                is_cancelled == (action == Action::Cancel),
+                "execution {id} is not held, and its status is {status}: `conclave backup hold list` shows the held ones"
+            );
         }
-        let selected = if selection.all { &held } else { &selection.executions };
-        Ok(selected.iter().copied().map(ExecutionId).collect())
+        Ok(selected)
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Release,
+    Cancel,
 }
 
 pub(super) async fn run(command: HoldCommand) -> Result<()> {
@@ -146,7 +165,7 @@ async fn release(selection: &Selection) -> Result<()> {
         !is_outdated,
         "the database went back in time: only `conclave database accept` ends this hold"
     );
-    let ids = hold.select(selection)?;
+    let ids = hold.select(selection, Action::Release).await?;
     let text = if selection.all {
         end(&hold.config, &hold.local).await?;
         let released = format!("released {} executions; this cluster is not held", ids.len());
@@ -156,17 +175,22 @@ async fn release(selection: &Selection) -> Result<()> {
         }
     } else {
         hold.store.held_executions_release(&operator(), &ids).await?;
-        format!("released {} executions; the rest of the work is still held", ids.len())
+        let rest = if hold.local.is_held() {
+            "the rest of the work is still held"
+        } else {
+            "this cluster is not held"
+        };
+        format!("released {} executions; {rest}", ids.len())
     };
-    let is_changed = hold.local.is_held() || !ids.is_empty();
-    let value = json!({"changed": is_changed, "released": ids, "held": !selection.all});
+    let is_changed = selection.all && hold.local.is_held() || !ids.is_empty();
+    let value = json!({"changed": is_changed, "released": ids, "held": hold.local.is_held() && !selection.all});
     selection.node.print_result(&value, &text);
     Ok(())
 }
 
 async fn cancel(selection: &Selection) -> Result<()> {
     let hold = Hold::read(&selection.node).await?;
-    let ids = hold.select(selection)?;
+    let ids = hold.select(selection, Action::Cancel).await?;
     if !hold.local.is_held() {
         let value = json!({"changed": false, "cancelled": [], "disabled_schedules": []});
         selection
