@@ -92,7 +92,7 @@ impl ClaimCheck {
         let roles = TargetRole::ALL
             .into_iter()
             .filter(|role| state.known_target(*role) != Ok(None));
-        let mut claims: FuturesUnordered<_> = roles.map(|role| self.read_claim(role, &system_id)).collect();
+        let mut claims: FuturesUnordered<_> = roles.map(|role| self.read_claim(state, role, &system_id)).collect();
         let owner = cluster_incarnation(state);
         let first_superseding = async {
             while let Some(claim) = claims.next().await {
@@ -115,11 +115,16 @@ impl ClaimCheck {
     }
 
     /// Retries until the target responds.
-    async fn read_claim(&self, role: TargetRole, system_id: &str) -> Option<Claim> {
+    async fn read_claim(&self, state: &ClusterState, role: TargetRole, system_id: &str) -> Option<Claim> {
+        let known = state.known_target(role).ok().flatten();
         loop {
             // The status reports the error of a target that cannot be opened.
             let target = self.archive.get().and_then(|archive| archive.target(role));
-            let Some(Ok(Some(repository))) = target.map(|target| target.current()) else {
+            let opened = match target {
+                Some(target) => target.for_claim(known.as_ref()).await,
+                None => Ok(None),
+            };
+            let Ok(Some(repository)) = opened else {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             };

@@ -125,6 +125,29 @@ impl BackupTarget {
         }
     }
 
+    /// Opens the cluster's encrypted target with the key that the cluster remembers. The claim must stay readable when
+    /// the site that has taken it changes the passphrase. Returns `None` for any other target.
+    pub(crate) async fn open_without_passphrase(
+        &self,
+        known: Option<&KnownTarget>,
+        cluster_key: &ClusterKey,
+    ) -> Result<Option<BackupRepository>, BackupError> {
+        let Some((known, sealed_key)) = known.and_then(|known| Some((known, known.sealed_key.as_deref()?))) else {
+            return Ok(None);
+        };
+        if self.id().await?.as_ref() != Some(&known.id) {
+            return Ok(None);
+        }
+        let key = Arc::new(unseal(sealed_key, cluster_key)?);
+        let storage = self.storage.requiring(&known.id);
+        Ok(Some(BackupRepository::new(
+            storage,
+            Some(known.id.clone()),
+            Some(key),
+            None,
+        )))
+    }
+
     /// Checks that [`Self::change_passphrase`] would get a valid passphrase and the cluster's target.
     ///
     /// # Errors

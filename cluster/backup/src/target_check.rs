@@ -6,6 +6,7 @@ use std::time::Duration;
 use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::backup::KnownTarget;
 use conclave_cluster_state::settings::SettingError;
+use conclave_net::ClusterKey;
 use conclave_runtime::Tasks;
 use conclave_runtime::job::{self, Condition, Job, Round, RoundResult, Work};
 use conclave_types::TargetRole;
@@ -16,7 +17,7 @@ use crate::claim::Claim;
 use crate::ownership::{self, inherit};
 use crate::session::connect;
 use crate::takeover::continue_claim;
-use crate::{ArchiveOptions, BackupError, BackupRepository, TargetUser, unfinished_owner};
+use crate::{ArchiveOptions, BackupError, BackupRepository, BackupTarget, TargetUser, unfinished_owner};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a node looks for a change of its role or of the cluster's target.
@@ -40,7 +41,11 @@ enum TargetState {
 
 /// The result of the latest check. Cheap to clone.
 #[derive(Clone)]
-pub struct CheckedTarget(watch::Receiver<TargetState>);
+pub struct CheckedTarget {
+    state: watch::Receiver<TargetState>,
+    target: BackupTarget,
+    cluster_key: ClusterKey,
+}
 
 impl CheckedTarget {
     /// Starts the task that checks the target.
@@ -58,7 +63,11 @@ impl CheckedTarget {
                 .quiet(),
             check,
         );
-        Self(receiver)
+        Self {
+            state: receiver,
+            target: options.target.clone(),
+            cluster_key: options.identity.cluster_key.clone(),
+        }
     }
 
     /// Returns the reason why this node cannot use its target.
@@ -71,7 +80,7 @@ impl CheckedTarget {
     /// # Errors
     /// Returns the error of the latest check.
     pub fn current(&self) -> Result<Option<BackupRepository>, BackupError> {
-        match self.0.borrow().clone() {
+        match self.state.borrow().clone() {
             TargetState::Unknown => Ok(None),
             TargetState::Usable(repository) => Ok(Some(repository)),
             TargetState::Unusable(error) => Err(BackupError::Other(error)),
@@ -89,14 +98,22 @@ impl CheckedTarget {
         }
     }
 
+    /// Returns the repository for reading its claim, which may be possible although the check has failed.
+    pub(crate) async fn for_claim(&self, known: Option<&KnownTarget>) -> Result<Option<BackupRepository>, BackupError> {
+        match self.current() {
+            Err(_) => self.target.open_without_passphrase(known, &self.cluster_key).await,
+            checked => checked,
+        }
+    }
+
     /// Waits until a check has another result.
     pub(crate) async fn changed(&mut self) {
-        job::changed(&mut self.0).await;
+        job::changed(&mut self.state).await;
     }
 
     /// Returns a condition that holds while the target has passed its latest check.
     pub(crate) fn usable_condition(&self) -> Condition {
-        Condition::watch(self.0.clone(), |state| matches!(state, TargetState::Usable(_)))
+        Condition::watch(self.state.clone(), |state| matches!(state, TargetState::Usable(_)))
     }
 }
 
@@ -199,7 +216,14 @@ async fn check(options: &ArchiveOptions, owner: &mut Option<String>) -> Result<O
         let repository = match &opened {
             Ok(Some(repository)) => repository.clone(),
             Err(BackupError::Repository { .. }) => return Ok(None),
-            Ok(None) | Err(_) => options.target.open().await?,
+            Ok(None) | Err(_) => match options
+                .target
+                .open_without_passphrase(known.as_ref(), cluster_key)
+                .await?
+            {
+                Some(repository) => repository,
+                None => options.target.open().await?,
+            },
         };
         follow_claim(options, &repository, &state, user).await
     };

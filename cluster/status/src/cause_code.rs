@@ -276,7 +276,8 @@ cause_codes! {
     BackupTargetUnusable = "backup_target_unusable", Warning,
         "A node lacks the cluster's backup target or passphrase, so it archives nothing while it has the primary.",
         "Give the node the same `backup` section and passphrase as the others, and check the mount. To change either \
-         deliberately, run `conclave backup change-target` or `conclave backup change-passphrase`.";
+         deliberately, run `conclave backup change-target` or `conclave backup change-passphrase`. For the second \
+         target, add `--second` to `change-target`.";
     RecoveryPointLate = "recovery_point_late", Warning,
         "Recent changes cannot be restored from the backups.",
         "Repair the other causes of the backups first. Otherwise, check the speed of the link to `backup.target`, and \

@@ -120,6 +120,12 @@ async fn take_over_from_second_target(test: &TestCluster, first: &BackupDir, sec
     let files = run(test, 3, &["files", "ls", "global-resources"]);
     assert_eq!(files["entries"].as_array().unwrap().len(), 2, "{files}");
     test.stop(3).await;
+    // The old site must notice the claim even if it does not have the target's passphrase.
+    let target_file = second.target().join("target.json");
+    let original = std::fs::read(&target_file).unwrap();
+    let mut rewrapped: Value = serde_json::from_slice(&original).unwrap();
+    rewrapped["key"] = json!("bm90IHVuZGVyIHRoaXMgcGFzc3BocmFzZQ==");
+    std::fs::write(&target_file, rewrapped.to_string()).unwrap();
 
     // The old site's own target still names it as the owner.
     set_mounted(first, true);
@@ -128,6 +134,9 @@ async fn take_over_from_second_target(test: &TestCluster, first: &BackupDir, sec
     }
     test.wait_for_cause(1, "cluster_unclaimed").await;
     assert!(!test.is_ready(1).await);
+    assert_fails(test, 1, &["backup", "claim"], "includes the second backup target");
+    std::fs::write(&target_file, original).unwrap();
+    assert_fails(test, 1, &["backup", "claim"], "has newer writes");
     test.cluster.down(false, &Quiet).await.unwrap();
 
     // The new site takes that target over without another claim.

@@ -55,7 +55,7 @@ pub(super) async fn run(command: ClaimCommand) -> Result<()> {
     let is_for_this_cluster = command.database.is_none() || command.database == local.system_id;
     let mut backups = None;
     if config.backup.is_some() || !is_for_this_cluster {
-        backups = Some(BackupClaim::prepare(&command, &config, &local).await?);
+        backups = Some(BackupClaim::choose(&command, &config, &local).await?);
     }
     let is_own_database = backups.as_ref().is_none_or(|backups| backups.is_own_database);
     // A stopped node learns of the claim from the target.
@@ -148,9 +148,36 @@ struct BackupClaim {
 }
 
 impl BackupClaim {
+    /// A claim of one target extends to the other. A superseded cluster therefore checks both, and starts with the one
+    /// that its successor has written to.
+    async fn choose(command: &ClaimCommand, config: &NodeConfig, local: &LocalCluster) -> Result<Self> {
+        let role = claimed_role(command, local);
+        let chosen = Self::prepare(command, config, local, role).await?;
+        if !local.is_superseded || !chosen.is_own_database || config.backup_target(role.other()).is_none() {
+            return Ok(chosen);
+        }
+        match Self::prepare(command, config, local, role.other()).await {
+            Ok(other) if other.has_foreign_wal && !chosen.has_foreign_wal => Ok(other),
+            Ok(_) => Ok(chosen),
+            Err(error) if command.discard_archived_writes => {
+                eprintln!("warning: the claim does not reach the other backup target yet: {error:#}");
+                Ok(chosen)
+            }
+            Err(error) => Err(error.context(format!(
+                "the claim includes the {} backup target, and needs --discard-archived-writes to disregard it",
+                role.other().pick("first", "second")
+            ))),
+        }
+    }
+
     /// Reads the target, and refuses to give up its newer writes without the operator's consent.
-    async fn prepare(command: &ClaimCommand, config: &NodeConfig, local: &LocalCluster) -> Result<Self> {
-        let repository = configured_target(config, claimed_role(command, local))?.open().await?;
+    async fn prepare(
+        command: &ClaimCommand,
+        config: &NodeConfig,
+        local: &LocalCluster,
+        role: TargetRole,
+    ) -> Result<Self> {
+        let repository = configured_target(config, role)?.open().await?;
         let system_id = choose_database(&repository, command.database.clone(), local.system_id.as_deref()).await?;
         let previous_owner = repository.owner(&system_id).await?;
         let has_other_owner = previous_owner.as_ref().is_some_and(|owner| *owner != local.incarnation);

@@ -366,8 +366,9 @@ impl<'a> Change<'a> {
             |role: &TargetRole| self.config.backup_target(*role).is_some() && after.backup_target(*role).is_none();
         if let Some(role) = TargetRole::ALL.into_iter().find(has_stopped) {
             let command = role.pick("conclave backup disable", "conclave backup disable --second");
+            let backups = role.pick("backups", "backups to the second target");
             notes.push(format!(
-                "backups have stopped; run `{command}` to release the retained WAL"
+                "{backups} have stopped; run `{command}` to release the retained WAL"
             ));
         }
         if is_passphrase_removed {
