@@ -20,6 +20,14 @@ pub fn process_origin() -> Option<Origin> {
     PROCESS_ORIGIN.get().cloned()
 }
 
+/// Returns whether a command moves the primary, which only one of several simultaneous commands can do.
+pub(crate) fn claims_epoch(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Database(DatabaseCommand::Switchover { .. } | DatabaseCommand::Upgrade { .. })
+    )
+}
+
 impl AdminClient {
     /// Returns a client for the same connection whose changes have this origin.
     #[must_use]
@@ -39,7 +47,7 @@ impl AdminClient {
             return Ok(None);
         };
         let at = clock::now();
-        if let Command::Database(DatabaseCommand::Switchover { .. } | DatabaseCommand::Upgrade { .. }) = command {
+        if claims_epoch(command) {
             let database = self.inspect().await?.database;
             // The cluster rejects a switchover during another change, and a failover may then claim the next epoch.
             if database.change.is_some() {

@@ -553,10 +553,17 @@ impl AdminClient {
     /// # Errors
     /// The same as [`Consensus::propose`].
     pub async fn propose(&self, command: Command) -> Result<Response, ConsensusError> {
-        if let Some(announcement) = self.announcement_of(&command).await? {
-            self.propose_fenced(None, announcement).await?;
+        let Some(announcement) = self.announcement_of(&command).await? else {
+            return self.propose_fenced(None, command).await;
+        };
+        let is_exclusive = crate::attribution::claims_epoch(&command);
+        self.propose_fenced(None, announcement.clone()).await?;
+        let response = self.propose_fenced(None, command).await?;
+        // A simultaneous request, which the cluster refuses, may have replaced the announcement.
+        if is_exclusive && let Err(error) = self.propose_fenced(None, announcement).await {
+            tracing::warn!(%error, "failed to confirm who has requested the switchover");
         }
-        self.propose_fenced(None, command).await
+        Ok(response)
     }
 
     /// Commits a command only if it is applied in `term`.
