@@ -40,7 +40,7 @@ pub use drills::{
     OperationCounts, Phase, RestoreReport, RunningDrill, SignedDrillReport, StepReport, UserWrites, fault_kind,
 };
 pub use outages::{Outage, OutageCause};
-pub use planned_work::{PlannedWork, PrimaryMove};
+pub use planned_work::{PlannedWork, PrimaryMove, is_startup_symptom};
 pub use primary_changes::{FailoverTrigger, PrimaryChangeRecord};
 pub use reachability::{AddressFailure, Reachability};
 pub use redaction::{Administrator, REDACTED};

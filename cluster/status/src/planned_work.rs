@@ -48,6 +48,11 @@ const DATABASE_SYMPTOMS: &[CauseCode] = &[
     CauseCode::StandbyNotStreaming,
 ];
 
+/// Returns whether a node has this cause until its first start has finished.
+pub fn is_startup_symptom(code: CauseCode) -> bool {
+    MANAGER_SYMPTOMS.contains(&code) || DATABASE_SYMPTOMS.contains(&code)
+}
+
 /// Planned work that is in progress, or from which the cluster is still recovering.
 struct Disturbance {
     origin: Origin,

@@ -102,10 +102,12 @@ impl Changes<'_> {
 
     fn origin_of_cause(&self, code: CauseCode, subject: &str) -> Option<Origin> {
         let requested = self.request_for_cause(code, subject, false);
-        requested.or_else(|| self.work.behind_cause(code, subject, &self.failed_nodes()))
+        requested
+            .or_else(|| self.work.behind_cause(code, subject, &self.failed_nodes()))
+            .or_else(|| self.join_behind_cause(code, subject))
     }
 
-    fn failed_nodes(&self) -> Vec<&str> {
+    pub(super) fn failed_nodes(&self) -> Vec<&str> {
         let down = self.summary.nodes.iter().filter(|(_, is_alive)| !**is_alive);
         down.map(|(name, _)| name.as_str()).collect()
     }

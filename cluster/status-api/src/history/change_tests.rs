@@ -33,6 +33,7 @@ struct Cluster {
     causes: Vec<Cause>,
     previous_causes: Vec<Cause>,
     steps: Vec<IrreversibleStep>,
+    learners: Vec<NodeId>,
 }
 
 impl Cluster {
@@ -46,6 +47,7 @@ impl Cluster {
             causes: Vec::new(),
             previous_causes: Vec::new(),
             steps: Vec::new(),
+            learners: Vec::new(),
         };
         (1..=3).for_each(|id| cluster.add_node(record(id)));
         cluster.database(DatabaseCommand::Bootstrap {
@@ -60,6 +62,20 @@ impl Cluster {
 
     fn add_node(&mut self, node: NodeRecord) {
         self.log.state.reinstate_node(0, node);
+    }
+
+    /// Admits a node with a token of alice.
+    fn admit(&mut self, node: NodeRecord) {
+        let token_id = TokenId("abc".into());
+        self.log
+            .apply(RequestTopic::JoinToken(&token_id).record(alice(), self.now));
+        let attempt = JoinAttempt {
+            token_id,
+            request_hash: String::new(),
+            expires_at: self.now,
+        };
+        self.log.apply(JOIN_ATTEMPT.of(&node.name).put(&attempt));
+        self.add_node(node);
     }
 
     fn database(&mut self, command: DatabaseCommand) {
@@ -170,10 +186,12 @@ impl Cluster {
     /// Runs one pass of the recorder, with a sample of the causes.
     fn record(&mut self) -> Vec<HistoryEvent> {
         let previous = std::mem::replace(&mut self.previous_causes, self.causes.clone());
+        let nodes = self.log.state.nodes().values();
+        let voters = nodes.filter(|node| !self.learners.contains(&node.id));
         let leader = LeaderView {
             name: format!("node{}", self.leader),
             term: self.term,
-            voters: Some(self.log.state.nodes().values().map(|node| node.name.clone()).collect()),
+            voters: Some(voters.map(|node| node.name.clone()).collect()),
             quorum_lost_at: None,
             samples: Some((previous.as_slice(), self.causes.as_slice())),
             steps: std::mem::take(&mut self.steps),
@@ -440,17 +458,7 @@ fn requests_name_their_account() {
 #[test]
 fn join_and_removal_name_their_account() {
     let mut cluster = Cluster::new();
-    let token_id = TokenId("abc".into());
-    cluster
-        .log
-        .apply(RequestTopic::JoinToken(&token_id).record(alice(), cluster.now));
-    let attempt = JoinAttempt {
-        token_id,
-        request_hash: String::new(),
-        expires_at: cluster.now,
-    };
-    cluster.log.apply(JOIN_ATTEMPT.of("node4").put(&attempt));
-    cluster.add_node(record(4));
+    cluster.admit(record(4));
     let step = (EventKind::IrreversibleStep, Trigger::Command);
     cluster.expect(&[(EventKind::NodeJoined, Trigger::Command), step, step]);
 
@@ -460,6 +468,52 @@ fn join_and_removal_name_their_account() {
     cluster.log.apply(Command::RemoveNode(NodeId(4)));
     cluster.steps.push(removal);
     cluster.expect(&[step, (EventKind::NodeRemoved, Trigger::Command), step]);
+}
+
+#[test]
+fn first_start_of_a_new_node_is_planned_unless_it_never_happens() {
+    let mut cluster = Cluster::new();
+    cluster.learners.push(NodeId(4));
+    cluster.admit(record(4));
+    cluster.events();
+    cluster.declare(4, false);
+    cluster.causes = vec![unreachable("node4")];
+    cluster.expect(&[(EventKind::CauseStarted, Trigger::Command)]);
+    cluster.wait(301);
+    cluster.expect(&[
+        (EventKind::NodeDown, Trigger::Failure),
+        (EventKind::CauseStarted, Trigger::HealthCheck),
+    ]);
+}
+
+#[test]
+fn new_voter_that_fails_is_a_failure() {
+    let mut cluster = Cluster::new();
+    cluster.admit(record(4));
+    cluster.causes = vec![Cause::new(CauseCode::NodeStarting, "node4", "", None)];
+    cluster.events();
+    cluster.declare(4, false);
+    let events = cluster.events();
+    assert_eq!((events[0].kind, events[0].planned), (EventKind::NodeDown, false));
+}
+
+#[test]
+fn replacement_with_the_same_name_is_a_removal_and_a_join() {
+    let mut cluster = Cluster::new();
+    cluster.admit(record(4));
+    cluster.events();
+    cluster.log.apply(Command::RemoveNode(NodeId(4)));
+    cluster.admit(NodeRecord {
+        id: NodeId(5),
+        ..record(4)
+    });
+    let kinds = Vec::from_iter(cluster.events().iter().map(|event| event.kind));
+    let expected = [
+        EventKind::NodeRemoved,
+        EventKind::NodeJoined,
+        EventKind::IrreversibleStep,
+    ];
+    assert_eq!(kinds, expected);
 }
 
 #[test]

@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_cluster_state::settings::SettingError;
-use conclave_cluster_state::{ClusterState, Origin, RequestTopic, Trigger};
+use conclave_cluster_state::{ClusterState, NodeId, Origin, RequestTopic, Trigger};
 use conclave_consensus::IrreversibleStep;
 use conclave_status::{Cause, FailoverTrigger, Outage, OutageCause, PlannedWork, PrimaryMove};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::causes::ActiveCause;
+use super::joins::OpenJoin;
 use super::liveness::RecordedStop;
 use super::settings::RecordedSettings;
 use super::{EventKind, HistoryEvent};
@@ -27,6 +28,9 @@ pub(crate) struct Summary {
     pub(super) timeline: u32,
     /// Whether each member is alive or has stopped cleanly, by name.
     pub(super) nodes: BTreeMap<String, bool>,
+    /// The ID of each member, which tells a node from its replacement with the same name.
+    pub(super) node_ids: BTreeMap<String, NodeId>,
+    pub(super) joins: BTreeMap<String, OpenJoin>,
     /// The latest planned stop of each member.
     pub(super) stops: BTreeMap<String, RecordedStop>,
     /// The names of the voters. Release 0.4 does not record them.
@@ -103,6 +107,7 @@ impl<'a> Changes<'a> {
         changes.record_steps(&leader.steps);
         changes.record_leader(&leader);
         changes.record_members(&leader);
+        changes.end_joins(&leader);
         changes.record_liveness();
         changes.record_primary();
         if let Some((previous, current)) = leader.samples {
@@ -148,6 +153,9 @@ impl<'a> Changes<'a> {
         if origin.trigger == Trigger::Failure {
             origin = self.handover_for_removal(&former).unwrap_or(origin);
         }
+        if origin.trigger == Trigger::Automatic {
+            origin = self.replacement_origin(&former).unwrap_or(origin);
+        }
         let origin = self.creation.clone().unwrap_or(origin);
         let text = format!("{} was elected leader in term {}", leader.name, leader.term);
         self.add(EventKind::LeaderElected, &leader.name, text, origin);
@@ -168,11 +176,15 @@ impl<'a> Changes<'a> {
         let origin = match &former {
             Some(former) => {
                 text = format!("{text}, after {former}");
-                self.work.primary_origin(PrimaryMove {
+                let origin = self.work.primary_origin(PrimaryMove {
                     former,
                     former_timeline,
                     trigger,
-                })
+                });
+                match origin.trigger {
+                    Trigger::Automatic => self.replacement_origin(former).unwrap_or(origin),
+                    _ => origin,
+                }
             }
             None => self.request_origin(RequestTopic::ClusterCreation),
         };
@@ -205,7 +217,9 @@ impl<'a> Changes<'a> {
         }
         if outage.cause == OutageCause::Switchover {
             let requested = self.state.switchover_during(outage.start, outage.end);
-            return requested.map_or(Origin::new(Trigger::Automatic), |switchover| switchover.origin);
+            let origin = requested.map(|switchover| switchover.origin);
+            let origin = origin.or_else(|| self.replacement_origin(&outage.primary_before));
+            return origin.unwrap_or(Origin::new(Trigger::Automatic));
         }
         match outage.planned_stop(self.state) {
             Some(stop) => stop.origin,

@@ -74,6 +74,9 @@ impl Changes<'_> {
 
     fn record_failure_or_return(&mut self, node: &NodeRecord) {
         let name = &node.name;
+        if self.is_joining(node) {
+            return;
+        }
         if self.summary.nodes.insert(name.clone(), node.alive) == Some(node.alive) {
             return;
         }

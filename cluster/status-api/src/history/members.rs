@@ -9,6 +9,7 @@ use jiff::SignedDuration;
 
 use super::EventKind;
 use super::changes::{Changes, LeaderView};
+use super::joins::OpenJoin;
 
 /// The steps after which a cluster has other members, another leader and another primary.
 const CREATIONS: [StepKind; 3] = [
@@ -76,7 +77,7 @@ impl Changes<'_> {
     }
 
     /// Returns the origin of a join. Its account is the one that has created the join token.
-    fn join_origin(&self, name: &str) -> Origin {
+    pub(super) fn join_origin(&self, name: &str) -> Origin {
         let origin = Origin::new(Trigger::Command);
         match self.token_creator(name) {
             Some(creator) => origin
@@ -101,7 +102,7 @@ impl Changes<'_> {
         Some(request?.origin).filter(|origin| origin.account.is_some())
     }
 
-    fn removal_origin(&self, name: &str) -> Option<Origin> {
+    pub(super) fn removal_origin(&self, name: &str) -> Option<Origin> {
         let mut steps = IrreversibleStep::all(self.state).flatten();
         let step = steps.find(|step| step.kind == StepKind::NodeRemoved.name() && step.subject == name)?;
         Some(self.step_origin(&step))
@@ -118,9 +119,15 @@ impl Changes<'_> {
 
     pub(super) fn record_members(&mut self, leader: &LeaderView<'_>) {
         let state = self.state;
-        let is_member = |name: &String| state.nodes().values().any(|node| node.name == *name);
-        let known: Vec<String> = self.summary.nodes.keys().cloned().collect();
-        for name in known.iter().filter(|name| !is_member(name)) {
+        let ids = state.nodes().values().map(|node| (node.name.clone(), node.id));
+        let former_ids = std::mem::replace(&mut self.summary.node_ids, ids.collect());
+        let is_member = |name: &String| {
+            let id = self.summary.node_ids.get(name);
+            id.is_some_and(|id| former_ids.get(name).is_none_or(|former| former == id))
+        };
+        let is_first_pass = self.summary.nodes.is_empty();
+        let (known, removed): (Vec<String>, Vec<String>) = self.summary.nodes.keys().cloned().partition(is_member);
+        for name in &removed {
             self.summary.nodes.remove(name);
             self.summary.stops.remove(name);
             let origin = self.creation.clone().or_else(|| self.removal_origin(name));
@@ -130,8 +137,9 @@ impl Changes<'_> {
         }
         for node in state.nodes().values().filter(|node| !known.contains(&node.name)) {
             // The only node of a new or restored cluster was not admitted with a token.
-            let is_founder = node.name == leader.name && (known.is_empty() || state.nodes().len() == 1);
-            self.summary.nodes.insert(node.name.clone(), node.alive);
+            let is_founder = node.name == leader.name && (is_first_pass || state.nodes().len() == 1);
+            // A new node that has not started yet is not down.
+            self.summary.nodes.insert(node.name.clone(), true);
             self.record_join(&node.name, is_founder);
         }
         if let Some(after) = &leader.voters {
@@ -150,6 +158,11 @@ impl Changes<'_> {
             let evidence = "the node had a valid join token, and no member had its name or address";
             let text = IrreversibleStep::describe(&format!("{name} was admitted"), evidence);
             self.add_step(StepKind::NodeAdmitted, name, text, origin.clone());
+            let join = OpenJoin {
+                at: self.now,
+                origin: origin.clone(),
+            };
+            self.summary.joins.insert(name.to_owned(), join);
         }
         self.summary.membership_origin = Some(origin);
     }

@@ -9,6 +9,7 @@ mod causes;
 #[cfg(test)]
 mod change_tests;
 mod changes;
+mod joins;
 mod liveness;
 mod maintenance;
 mod members;
