@@ -53,6 +53,11 @@ impl<'t, 'l> Composer<'t, 'l> {
         }
     }
 
+    pub(crate) fn exact(mut self) -> Self {
+        self.constructor.require_exact_values();
+        self
+    }
+
     /// Parses the document and returns its duplicate keys.
     pub(crate) fn duplicate_keys(mut self) -> Vec<DuplicateKey> {
         self.constructor.track_duplicate_keys();

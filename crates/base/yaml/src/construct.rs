@@ -25,6 +25,8 @@ pub(crate) struct Constructor<'t> {
     first_error: Option<YamlError>,
     /// `None` unless the caller requested duplicate keys.
     duplicates: Option<Vec<DuplicateKey>>,
+    /// Whether anything is an error that JSON would not show as it was written.
+    is_exact: bool,
 }
 
 /// A key that occurs more than once in a mapping. The last value wins.
@@ -48,12 +50,45 @@ impl<'t> Constructor<'t> {
         self.duplicates = Some(Vec::new());
     }
 
+    pub(crate) fn require_exact_values(&mut self) {
+        self.is_exact = true;
+    }
+
+    /// Rejects a plain scalar such as `010` or `no`. Only the case of `true` and `false` and the form of null are free.
+    fn reject_if_respelled(&mut self, text: &str, kind: &Kind, position: SourcePosition) {
+        let stored = Node::new(kind.clone(), position).to_json();
+        if !stored.is_null() && !stored.to_string().eq_ignore_ascii_case(text) {
+            let message =
+                format!("{text} would be stored as {stored}. Enter it in that way, or put it in double quotes");
+            self.fail(message, position);
+        }
+    }
+
+    /// Rejects the keys that are not text, other than integers, because JSON would give them another spelling.
+    fn reject_respelled_keys(&mut self, entries: &[(Node, Node)]) {
+        for (key, _) in entries {
+            if !matches!(key.kind, Kind::Str(_) | Kind::Int(_)) {
+                let message = format!("this key is read as a {}. Put it in double quotes", key.type_name());
+                self.fail(message, key.position);
+            }
+        }
+        let mut names = std::collections::HashSet::new();
+        for (key, _) in entries.iter().filter(|(key, _)| key.as_str() != Some("\0<<")) {
+            if !names.insert(key.key_string()) {
+                self.fail(format!("the key {} occurs twice", key.key_string()), key.position);
+            }
+        }
+    }
+
     pub(crate) fn duplicate_keys(self) -> Vec<DuplicateKey> {
         self.duplicates.unwrap_or_default()
     }
 
     /// Records duplicate keys, except for `<<`, which may be repeated.
     fn record_duplicates(&mut self, entries: &[(Node, Node)]) {
+        if self.is_exact {
+            self.reject_respelled_keys(entries);
+        }
         let Some(duplicates) = &mut self.duplicates else { return };
         let mut first: HashMap<Cow<'_, str>, SourcePosition> = HashMap::new();
         for (key, _) in entries.iter().filter(|(key, _)| key.as_str() != Some("\0<<")) {
@@ -118,7 +153,12 @@ impl<'t> Constructor<'t> {
 
     fn plain(&mut self, text: Cow<'t, str>, position: SourcePosition) -> Kind {
         match scalar::resolve(&text) {
-            Ok(Some(kind)) => kind,
+            Ok(Some(kind)) => {
+                if self.is_exact {
+                    self.reject_if_respelled(&text, &kind, position);
+                }
+                kind
+            }
             Ok(None) => {
                 if matches!(&*text, "=" | "<<") {
                     // As a key, `<<` is a merge and `=` is a string. The NUL prefix marks them for the mapping to

@@ -41,6 +41,22 @@ pub fn parse(text: &str, limits: &Limits) -> Result<Node, YamlError> {
 /// # Errors
 /// See [`parse`].
 pub fn parse_source(text: &str, source: u16, limits: &Limits) -> Result<Node, YamlError> {
+    parse_with(text, source, limits, Composer::new)
+}
+
+/// Like [`parse`], but rejects duplicate keys, and every scalar that JSON would show in another way than the text does.
+pub fn parse_exact(text: &str, limits: &Limits) -> Result<Node, YamlError> {
+    parse_with(text, 0, limits, |text, source, limits| {
+        Composer::new(text, source, limits).exact()
+    })
+}
+
+fn parse_with<'t, 'l>(
+    text: &'t str,
+    source: u16,
+    limits: &'l Limits,
+    composer: fn(&'t str, u16, &'l Limits) -> Composer<'t, 'l>,
+) -> Result<Node, YamlError> {
     let start = SourcePosition {
         source,
         line: 1,
@@ -52,7 +68,7 @@ pub fn parse_source(text: &str, source: u16, limits: &Limits) -> Result<Node, Ya
     }
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     check_characters(text, source)?;
-    let root = Composer::new(text, source, limits).run().map_err(|mut error| {
+    let root = composer(text, source, limits).run().map_err(|mut error| {
         explain_unusual_space(&mut error.message, text, error.position.line);
         error
     })?;
