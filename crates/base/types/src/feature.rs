@@ -32,6 +32,8 @@ features! {
     ZstdBackups since 7,
     /// Long-term backups and a second backup target. Version 0.6 would delete the former, and abandon the latter.
     ExtendedBackups since 7,
+    /// Schedules with a time zone. Version 0.6 could not parse their recurrence.
+    ScheduleTimeZones since 7,
 }
 
 impl Feature {

@@ -14,6 +14,6 @@ mod timetable;
 
 pub use decision::{Decision, DueAction, DueSchedule, decide};
 pub use postponements::Postponements;
-pub use rule::{Rule, RuleError};
+pub use rule::{Rule, RuleError, split_zone, with_zone};
 pub use time::parse_schedule_time;
 pub use timetable::Timetable;

@@ -2,6 +2,7 @@
 
 use chrono::Weekday;
 use conclave_types::{CronSchedule, CronSeconds};
+use jiff::tz::TimeZone;
 use rrule::{Frequency, NWeekday, RRule, Tz, Unvalidated};
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +10,7 @@ use crate::interval::Interval;
 
 /// Maximum `count` of a rule. Finding the next occurrence of a rule with a count iterates over all earlier occurrences.
 const MAX_COUNT: u32 = 10_000;
+const ZONE_PREFIX: &str = "TZ=";
 
 /// A schedule's recurrence rule, in the form that is stored and returned by the API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +23,7 @@ pub enum Rule {
     },
     /// An interval or a cron expression.
     Repeated {
-        /// For example `2 weeks` or `0 3 * * mon-fri`. `None` for a schedule with a single occurrence.
+        /// For example `2 weeks` or `TZ=Europe/Berlin 0 3 * * mon-fri`. `None` for a schedule with a single occurrence.
         recurrence: Option<String>,
         /// The number of occurrences, or `None` for no limit.
         count: Option<u32>,
@@ -40,6 +42,9 @@ pub enum RuleError {
          seconds|minutes|hours|days|weeks|months|years, or a cron expression of five fields"
     )]
     Recurrence(String),
+    /// The time zone database has no such zone.
+    #[error("recurrence: `{0}` is not a time zone such as Europe/Berlin")]
+    Zone(String),
     /// The rule has no recurrence, and its count is not 1.
     #[error("recurrence must be specified for execution count larger than 1")]
     NoRecurrence,
@@ -80,7 +85,41 @@ pub(crate) enum ParsedRule {
     Cron(Box<CronSchedule>, Option<u32>),
 }
 
+/// Splits a recurrence into the name of its time zone, if it has one, and its interval or cron expression.
+pub fn split_zone(recurrence: &str) -> (Option<&str>, &str) {
+    let prefixed = recurrence.trim_start().strip_prefix(ZONE_PREFIX);
+    match prefixed.and_then(|rest| rest.split_once(' ')) {
+        Some((zone, rest)) => (Some(zone), rest),
+        None => (None, recurrence),
+    }
+}
+
+/// The inverse of [`split_zone`].
+pub fn with_zone(zone: &str, recurrence: &str) -> String {
+    format!("{ZONE_PREFIX}{zone} {recurrence}")
+}
+
 impl Rule {
+    /// Returns the time zone whose clocks the rule follows. A plain interval of less than a day counts elapsed time.
+    pub(crate) fn zone(&self) -> Result<TimeZone, RuleError> {
+        let Self::Repeated {
+            recurrence: Some(text),
+            weekdays,
+            ..
+        } = self
+        else {
+            return Ok(TimeZone::UTC);
+        };
+        let (Some(name), text) = split_zone(text) else {
+            return Ok(TimeZone::UTC);
+        };
+        let zone = TimeZone::get(name).map_err(|_| RuleError::Zone(name.to_owned()))?;
+        let is_short = |unit| matches!(unit, Frequency::Secondly | Frequency::Minutely | Frequency::Hourly);
+        let counts_elapsed_time =
+            weekdays.is_none() && Interval::parse(text).is_some_and(|interval| is_short(interval.unit));
+        Ok(if counts_elapsed_time { TimeZone::UTC } else { zone })
+    }
+
     pub(crate) fn parse(&self) -> Result<ParsedRule, RuleError> {
         match self {
             Self::Calendar { rrule } => Ok(ParsedRule::Calendar(Box::new(parse_rrule(rrule)?))),
@@ -101,9 +140,10 @@ impl Rule {
                 weekdays,
             } => {
                 let weekdays = weekdays.as_deref().unwrap_or_default();
+                let (_, text) = split_zone(text);
                 let Some(interval) = Interval::parse(text) else {
                     let cron = CronSchedule::parse(text, CronSeconds::Disallowed);
-                    let cron = cron.map_err(|_| RuleError::Recurrence(text.clone()))?;
+                    let cron = cron.map_err(|_| RuleError::Recurrence(text.to_owned()))?;
                     return match weekdays {
                         [] => Ok(ParsedRule::Cron(Box::new(cron), *count)),
                         _ => Err(RuleError::CronWeekdays),

@@ -2,6 +2,7 @@
 
 use chrono::{DateTime, Utc};
 use jiff::Timestamp;
+use jiff::tz::{Offset, TimeZone};
 use rrule::{Frequency, RRule, Tz, Unvalidated};
 
 use crate::rule::{ParsedRule, Rule, RuleError};
@@ -9,12 +10,19 @@ use crate::rule::{ParsedRule, Rule, RuleError};
 /// An iterator over occurrences in ascending order.
 type Occurrences = Box<dyn Iterator<Item = Timestamp> + Send>;
 
+/// No time zone moves its clocks by more than this.
+const MAX_CLOCK_CHANGE_SECS: i64 = 3 * 60 * 60;
+
 /// The times at which a schedule occurs.
+///
+/// The rule is evaluated in clock times, which are the readings of the zone's clocks as if they were in UTC. A time that
+/// the clocks skip occurs after the change, and one that they repeat occurs the first time.
 #[derive(Debug, Clone)]
 pub struct Timetable {
     since: Timestamp,
     until: Option<Timestamp>,
     rule: ParsedRule,
+    zone: TimeZone,
 }
 
 /// Converts a timestamp to `chrono`, in whole seconds. Every `jiff` timestamp is within the range of `chrono`.
@@ -44,6 +52,7 @@ impl Timetable {
             since: add_seconds(since, 0),
             until,
             rule: rule.parse()?,
+            zone: rule.zone()?,
         };
         if let ParsedRule::Calendar(rule) = &table.rule {
             let checked = rule.clone().validate(to_chrono(since).with_timezone(&Tz::UTC));
@@ -68,23 +77,46 @@ impl Timetable {
 
     /// Returns the occurrences after `time` in ascending order.
     pub fn after(&self, time: Timestamp) -> Occurrences {
-        let until = self.until;
-        let all: Occurrences = match &self.rule {
-            ParsedRule::Once => Box::new(std::iter::once(self.since)),
+        let Self { since, until, .. } = *self;
+        let earlier_offset = self.offset(add_seconds(time, -MAX_CLOCK_CHANGE_SECS));
+        let clock_times = self.clock_times_near(add_seconds(time, self.offset(time).min(earlier_offset)));
+        let zone = self.zone.clone();
+        let all = clock_times.map_while(move |at| zone.to_timestamp(Offset::UTC.to_datetime(at)).ok());
+        let mut latest = time;
+        let is_new = move |at: &Timestamp| {
+            let is_later = *at > latest;
+            latest = latest.max(*at);
+            is_later
+        };
+        let is_over = move |at: &Timestamp| until.is_some_and(|until| *at > until);
+        Box::new(
+            all.map(move |at| at.max(since))
+                .filter(is_new)
+                .take_while(move |at| !is_over(at)),
+        )
+    }
+
+    fn offset(&self, time: Timestamp) -> i64 {
+        self.zone.to_offset(time).seconds().into()
+    }
+
+    fn clock_start(&self) -> Timestamp {
+        add_seconds(self.since, self.offset(self.since))
+    }
+
+    /// Returns the clock times of the rule, which include all from the clock time `time` on.
+    fn clock_times_near(&self, time: Timestamp) -> Occurrences {
+        let since = self.clock_start();
+        match &self.rule {
+            ParsedRule::Once => Box::new(std::iter::once(since)),
             ParsedRule::Calendar(rule) => self.rrule_occurrences(rule, time),
             ParsedRule::Cron(cron, count) => {
                 // A rule with a count must be counted from its start.
-                let begin = if count.is_some() {
-                    self.since
-                } else {
-                    self.since.max(time)
-                };
+                let begin = if count.is_some() { since } else { since.max(time) };
                 let times = cron.occurrences_from(begin);
                 Box::new(times.take(count.map_or(usize::MAX, |count| count as usize)))
             }
-        };
-        let is_over = move |at: &Timestamp| until.is_some_and(|until| *at > until);
-        Box::new(all.skip_while(move |at| *at <= time).take_while(move |at| !is_over(at)))
+        }
     }
 
     fn rrule_occurrences(&self, rule: &RRule<Unvalidated>, time: Timestamp) -> Occurrences {
@@ -100,20 +132,21 @@ impl Timetable {
     /// Returns a later start time that yields the same occurrences after `time`. This avoids iterating over years of
     /// occurrences of a frequent rule.
     fn start_near(&self, rule: &RRule<Unvalidated>, time: Timestamp) -> Timestamp {
+        let since = self.clock_start();
         let unit = match rule.get_freq() {
             Frequency::Secondly => 1,
             Frequency::Minutely => 60,
             Frequency::Hourly => 60 * 60,
             Frequency::Daily => 24 * 60 * 60,
             Frequency::Weekly => 7 * 24 * 60 * 60,
-            Frequency::Monthly | Frequency::Yearly => return self.since,
+            Frequency::Monthly | Frequency::Yearly => return since,
         };
         if rule.get_count().is_some() {
-            return self.since;
+            return since;
         }
         let period = unit * i64::from(rule.get_interval());
-        let elapsed_periods = (time.as_second() - self.since.as_second()).div_euclid(period);
-        add_seconds(self.since, (elapsed_periods - 1).max(0) * period)
+        let elapsed_periods = (time.as_second() - since.as_second()).div_euclid(period);
+        add_seconds(since, (elapsed_periods - 1).max(0) * period)
     }
 
     /// Returns the last occurrence between `from` and `to`, inclusive.
@@ -128,5 +161,50 @@ impl Timetable {
             }
             window *= 2;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the first occurrences, and checks that a search from each one finds the next.
+    fn first_occurrences(recurrence: &str, since: &str, count: usize) -> Vec<String> {
+        let rule = Rule::Repeated {
+            recurrence: Some(format!("TZ=Europe/Berlin {recurrence}")),
+            count: None,
+            weekdays: None,
+        };
+        let table = Timetable::new(&rule, since.parse().unwrap(), None).unwrap();
+        let all = Vec::from_iter(table.after(Timestamp::UNIX_EPOCH).take(count));
+        for pair in all.windows(2) {
+            assert_eq!(table.after(pair[0]).next(), Some(pair[1]));
+            assert_eq!(table.last_between(pair[0], pair[1]), Some(pair[1]));
+        }
+        all.iter().map(|at| at.strftime("%d %H:%M").to_string()).collect()
+    }
+
+    #[test]
+    fn a_rule_with_a_zone_keeps_its_clock_time_across_daylight_saving_time() {
+        for recurrence in ["1 day", "0 22 * * *"] {
+            let spring = first_occurrences(recurrence, "2027-03-26T21:00:00Z", 3);
+            assert_eq!(spring, ["26 21:00", "27 21:00", "28 20:00"], "{recurrence}");
+        }
+    }
+
+    #[test]
+    fn a_skipped_or_repeated_clock_time_occurs_once() {
+        let skipped = first_occurrences("1 day", "2027-03-27T01:30:00Z", 3);
+        assert_eq!(skipped, ["27 01:30", "28 01:30", "29 00:30"]);
+        let repeated = first_occurrences("30 2 * * *", "2027-10-30T00:00:00Z", 3);
+        assert_eq!(repeated, ["30 00:30", "31 00:30", "01 01:30"]);
+        let half_hours = first_occurrences("*/30 * * * *", "2027-03-28T00:30:00Z", 4);
+        assert_eq!(half_hours, ["28 00:30", "28 01:00", "28 01:30", "28 02:00"]);
+    }
+
+    #[test]
+    fn a_short_interval_counts_elapsed_time() {
+        let hours = first_occurrences("1 hour", "2027-10-31T00:00:00Z", 3);
+        assert_eq!(hours, ["31 00:00", "31 01:00", "31 02:00"]);
     }
 }
