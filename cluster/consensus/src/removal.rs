@@ -34,6 +34,16 @@ struct Requester<'a> {
     origin: Option<&'a Origin>,
 }
 
+fn reject_required_node(facts: &RemovalFacts) -> Result<(), Rejection> {
+    if facts.nodes.len() == 1 {
+        return Err(Rejection::LastNode(facts.leaving));
+    }
+    match &facts.replication {
+        Some(config) if config.primary == facts.leaving => Err(Rejection::HoldsPrimary(facts.leaving)),
+        _ => Ok(()),
+    }
+}
+
 /// The connection through which a removal reaches the cluster.
 #[derive(Clone, Copy)]
 enum Connection<'a> {
@@ -69,11 +79,16 @@ impl Connection<'_> {
         }
     }
 
-    async fn collect_facts(self, leaving: NodeId) -> Result<RemovalFacts, ConsensusError> {
+    async fn collect_facts(
+        self,
+        leaving: NodeId,
+        is_asked: fn(&&NodeRecord) -> bool,
+    ) -> Result<RemovalFacts, ConsensusError> {
         let before = self.inspect().await?;
-        let responses = join_all(before.nodes.iter().map(|node| self.report(node))).await;
+        let asked = Vec::from_iter(before.nodes.iter().filter(is_asked));
+        let responses = join_all(asked.iter().map(|node| self.report(node))).await;
         let mut reports = BTreeMap::new();
-        for (node, response) in before.nodes.iter().zip(responses) {
+        for (node, response) in asked.into_iter().zip(responses) {
             reports.extend(response?.map(|report| (node.id, report)));
         }
         // Another node may have been removed while the reports were outstanding.
@@ -165,7 +180,7 @@ impl Connection<'_> {
         let mut first_files_version = None;
         let mut file_checks = BTreeMap::new();
         loop {
-            let collected = self.collect_facts(node.id).await;
+            let collected = self.collect_facts(node.id, |_| true).await;
             let is_last_try = Instant::now() >= deadline;
             let decision = match collected {
                 Ok(mut facts) => {
@@ -209,16 +224,7 @@ impl Connection<'_> {
             if let Some(other) = other_loss.filter(|_| holders.len() < announced.len()) {
                 return Err(Rejection::RemovedConcurrently(*other).into());
             }
-            if facts.nodes.len() == 1 {
-                return Err(Rejection::LastNode(node.id).into());
-            }
-            if facts
-                .replication
-                .as_ref()
-                .is_some_and(|config| config.primary == node.id)
-            {
-                return Err(Rejection::HoldsPrimary(node.id).into());
-            }
+            reject_required_node(facts)?;
             let evidence = facts.decide(data_loss).map_err(|objection| refusal(node, &objection))?;
             let members: Vec<NodeId> = facts.nodes.iter().map(|member| member.id).collect();
             Ok((evidence, members, facts.steps_aside()))
@@ -300,6 +306,18 @@ impl AdminClient {
         Connection::Client(self)
             .remove(node, requester, data_loss, COMMAND_TIMEOUT)
             .await
+    }
+
+    /// Fails if the cluster cannot do without a node now. Its copies are not checked, because a removal waits for those.
+    pub async fn check_removal(&self, node: &NodeRecord) -> Result<(), ConsensusError> {
+        let facts = Connection::Client(self)
+            .collect_facts(node.id, |node| node.alive)
+            .await?;
+        reject_required_node(&facts)?;
+        facts
+            .check_majority()
+            .map(drop)
+            .map_err(|objection| refusal(node, &objection))
     }
 
     /// Waits until another node has all files, so that the active node does not hand over before it can leave.

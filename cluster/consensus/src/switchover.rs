@@ -115,15 +115,20 @@ impl AdminClient {
     /// [`ConsensusError::NotMoved`] if the primary or the leadership did not move. Otherwise the same as
     /// [`Self::propose`] and [`Self::transfer_leadership`].
     pub async fn make_active(&self, target: &NodeRecord) -> Result<(), ConsensusError> {
-        let inspection = self.inspect().await?;
-        if let Some(reason) = inspection.reason_to_avoid(target.id) {
-            let name = &target.name;
-            return Err(ConsensusError::Setup(format!(
-                "cannot make {name} the active node: {reason}"
-            )));
-        }
+        self.check_active_candidate(target).await?;
         self.move_primary(target).await?;
         self.move_leadership(target).await
+    }
+
+    /// Fails with the reason why `target` should not become the active node.
+    pub async fn check_active_candidate(&self, target: &NodeRecord) -> Result<(), ConsensusError> {
+        let name = &target.name;
+        match self.inspect().await?.reason_to_avoid(target.id) {
+            Some(reason) => Err(ConsensusError::Setup(format!(
+                "cannot make {name} the active node: {reason}"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Moves the PostgreSQL primary to `target`, with as many switchovers as [`Attempt::should_retry`] allows.

@@ -31,7 +31,7 @@ pub use events::ClusterEvent;
 pub use feed::ClusterEventFeed;
 pub use history::{EventKind, HistoryEvent, HistoryPage, Webhook, WebhookError, WebhookStatus};
 pub use metrics::sample_status;
-pub use restart::{start_restart, start_restart_driver, stored_restart};
+pub use restart::{plan_restart, start_restart, start_restart_driver, stored_restart};
 
 /// The purpose for which a node derives the token that shows the error texts in the status.
 pub const TOKEN_PURPOSE: &str = "status";

@@ -32,17 +32,14 @@ pub fn stored_restart(state: &ClusterState) -> Result<Option<RollingRestart>, Se
     Ok(state.setting(&STATE)?.map(RollingRestart::unless_interrupted))
 }
 
-/// Plans and stores a rolling restart.
-///
-/// # Errors
-/// [`ConsensusError::Setup`] if the cluster cannot be restarted now, and otherwise the errors of a proposal.
-pub async fn start_restart(
-    admin: &AdminClient,
-    options: RestartOptions,
-    status: &ClusterStatus,
-) -> Result<RollingRestart, ConsensusError> {
+/// Plans a rolling restart, or fails with [`ConsensusError::Setup`] if the cluster cannot be restarted now.
+pub fn plan_restart(options: RestartOptions, status: &ClusterStatus) -> Result<RollingRestart, ConsensusError> {
     let id = format!("{:016x}", rand::random::<u64>());
-    let mut planned = RollingRestart::plan(id, options, status, clock::now()).map_err(ConsensusError::Setup)?;
+    RollingRestart::plan(id, options, status, clock::now()).map_err(ConsensusError::Setup)
+}
+
+/// Stores a planned restart, which the leader then carries out.
+pub async fn start_restart(admin: &AdminClient, mut planned: RollingRestart) -> Result<RollingRestart, ConsensusError> {
     planned.requested_by = admin.origin().cloned();
     admin.propose(STATE.put(&planned)).await?;
     Ok(planned)

@@ -116,7 +116,7 @@ impl RemovalFacts {
             .collect()
     }
 
-    fn check_majority(&self) -> Result<String, Objection> {
+    pub(crate) fn check_majority(&self) -> Result<String, Objection> {
         let is_other = |id: NodeId| id != self.leaving;
         let voters = self
             .voters

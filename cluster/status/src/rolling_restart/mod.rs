@@ -167,6 +167,17 @@ impl RollingRestart {
         })
     }
 
+    /// Removes the steps of all other nodes from a plan.
+    pub fn limit_to(&mut self, name: &str) {
+        let mut is_kept = false;
+        self.steps.retain(|step| {
+            if let Step::Drain { node, .. } | Step::Restart { node, .. } = step {
+                is_kept = node == name;
+            }
+            is_kept
+        });
+    }
+
     /// Returns the origin of the drains, switchovers and stops of this restart.
     pub fn step_origin(&self) -> Origin {
         Origin::new(Trigger::RollingRestart).by_account_of(&self.requested_by.clone().unwrap_or_default())

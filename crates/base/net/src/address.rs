@@ -1,5 +1,10 @@
 //! Formats and parses addresses, which may be IPv4 addresses, IPv6 addresses or DNS names.
 
+/// Returns whether a text is an IP address or a DNS name.
+pub fn is_host(text: &str) -> bool {
+    rustls::pki_types::ServerName::try_from(text).is_ok()
+}
+
 /// Returns a host as it appears in a URL: an IPv6 address is enclosed in brackets.
 pub fn url_host(host: &str) -> String {
     if host.contains(':') {

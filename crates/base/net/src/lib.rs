@@ -47,7 +47,7 @@ mod verifiers;
 mod webhook;
 
 pub use acceptor::{Acceptor, Listener};
-pub use address::{host_port, split_host_port, url_host};
+pub use address::{host_port, is_host, split_host_port, url_host};
 pub use address_book::{AddressBook, MovedAddress};
 pub use aead::EncryptionKey;
 pub use ca_bundle::CaBundle;

@@ -49,6 +49,9 @@ pub struct ExecutionDetails {
     /// Whether the execution has failed or was cancelled, and no later execution has undone or outdated its work.
     #[serde(default)]
     pub can_resume: bool,
+    /// The schedule that has started the execution, unless it was deleted.
+    #[serde(default)]
+    pub schedule_id: Option<String>,
 }
 
 /// What keeps an execution from continuing.

@@ -46,7 +46,8 @@ pub struct PutSchedule {
     pub execution_arguments: Option<ExecutionArguments>,
     pub since: Option<String>,
     pub until: Option<String>,
-    /// An interval such as `2 days`.
+    /// An interval such as `2 days`, or a cron expression. After a prefix such as `TZ=Europe/Berlin `, it follows the
+    /// clocks of that time zone instead of UTC.
     pub recurrence: Option<String>,
     #[schemars(range(min = 0))]
     pub count: Option<i32>,
@@ -58,6 +59,19 @@ pub struct PutSchedule {
     pub slip: Option<i32>,
     pub stop_on_fail: Option<bool>,
     pub enabled: Option<bool>,
+    /// The fields that lose their stored values before the others apply.
+    pub reset: Vec<OptionalScheduleField>,
+}
+
+/// A field that a schedule can do without.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum OptionalScheduleField {
+    Parameters,
+    Until,
+    Recurrence,
+    Count,
+    Weekdays,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

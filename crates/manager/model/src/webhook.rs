@@ -43,6 +43,20 @@ pub struct Webhook {
     pub secret: Option<Credential>,
 }
 
+/// The settings of a webhook that change. An empty string removes an optional one.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct UpdateWebhook {
+    pub url: Option<SecretUrl>,
+    pub format: Option<WebhookFormat>,
+    pub events: Option<Vec<WebhookEventType>>,
+    pub workflows: Option<Vec<String>>,
+    pub labels: Option<Vec<String>>,
+    pub authorization: Option<Credential>,
+    pub ca_cert: Option<String>,
+    pub console_url: Option<String>,
+}
+
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PutWebhook {
     /// An `http://` or `https://` URL.

@@ -14,6 +14,7 @@ mod audit_fields;
 mod audit_subject;
 mod authentication;
 mod bigint;
+mod check;
 mod error;
 mod idempotency;
 mod input;

@@ -13,7 +13,7 @@ use conclave_auth::Permission;
 use conclave_model::{ErrorCode, parse_bool};
 use conclave_runtime::Payer;
 use conclave_services::{Result, Session};
-use conclave_store::request_transaction;
+use conclave_store::{check_only, request_transaction};
 use futures::future::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
 use tracing::Instrument;
@@ -111,6 +111,7 @@ pub struct Route {
     pub action: Option<&'static str>,
     pub action_variants: &'static [ActionVariant],
     pub confirmation: Confirmation,
+    pub(crate) is_checkable: bool,
     pub(crate) description: &'static str,
     /// The status of a successful response that has a body.
     pub(crate) status: StatusCode,
@@ -173,6 +174,7 @@ impl Route {
                 I::describe(operation);
                 R::describe(operation);
             },
+            is_checkable: false,
             is_expensive: false,
             is_retried: true,
             is_file: I::IS_FILE,
@@ -240,6 +242,14 @@ impl Route {
     pub(crate) fn expensive(self) -> Self {
         Self {
             is_expensive: true,
+            ..self
+        }
+    }
+
+    /// Lets the console run the handler for its checks alone. The handler must keep the rules of [`check_only`].
+    pub(crate) fn checkable(self) -> Self {
+        Self {
+            is_checkable: true,
             ..self
         }
     }
@@ -344,6 +354,11 @@ pub(crate) fn into_router(routes: &'static [Route]) -> Router<RestState> {
 
 /// The common entry point for all requests.
 async fn serve(route: &'static Route, state: RestState, path: RawPathParams, request: Request) -> Response {
+    // The request itself is checked again, so the result of a check may be stale.
+    let confirmation = match request.extensions().get::<check_only::Requested>() {
+        Some(_) => Confirmation::Never,
+        None => route.confirmation,
+    };
     let respond = async {
         let (parts, body) = request.into_parts();
         let head = RequestHead::of(&parts);
@@ -357,10 +372,13 @@ async fn serve(route: &'static Route, state: RestState, path: RawPathParams, req
             body,
             session: None,
         };
+        if request.parts.extensions.get::<check_only::Requested>().is_some() {
+            return Box::pin(crate::check::check(request)).await;
+        }
         let response = authenticate_and_serve(&state, &head, request).await;
         Box::pin(record_denial(&state, route, &head, &path, response)).await
     };
-    withhold_stale(state.cluster.as_ref(), route.confirmation, Box::pin(respond)).await
+    withhold_stale(state.cluster.as_ref(), confirmation, Box::pin(respond)).await
 }
 
 async fn authenticate_and_serve(state: &RestState, head: &RequestHead, mut request: Incoming) -> Response {

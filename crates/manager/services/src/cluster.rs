@@ -68,6 +68,7 @@ pub struct BrokerView {
 }
 
 /// The cluster information and operations that the API needs. The cluster's history names the `user` of a change.
+/// A switchover, a removal, a drain and a restart end a [`conclave_store::check_only`] run before they change anything.
 #[async_trait::async_trait]
 pub trait ClusterView: Send + Sync {
     /// Returns all nodes with their health.
@@ -98,8 +99,8 @@ pub trait ClusterView: Send + Sync {
     async fn set_drained(&self, name: &str, is_drained: bool, user: &str) -> Result<(), ClusterError>;
     /// Returns the state of the latest rolling restart.
     fn rolling_restart(&self) -> Option<RollingRestart>;
-    /// Starts a rolling restart, which continues while this node restarts.
-    async fn start_rolling_restart(&self, user: &str) -> Result<RollingRestart, ClusterError>;
+    /// Starts a rolling restart of one node or of all, which continues while this node restarts.
+    async fn start_rolling_restart(&self, node: Option<&str>, user: &str) -> Result<RollingRestart, ClusterError>;
     /// Returns the host of the database, unless the nodes run it themselves.
     fn external_database_host(&self) -> Option<String> {
         None

@@ -86,6 +86,11 @@ impl Session {
                 "node_name: {node_name:?} does not match {name:?} in the path"
             )));
         }
+        if !conclave_net::is_host(&host_ip) {
+            return Err(Error::bad_request(format!(
+                "host_ip: {host_ip:?} is neither an IP address nor a host name"
+            )));
+        }
         let members = self.cluster.nodes().await;
         if let Some(existing) = members.iter().find(|node| node.name == name || node.address == host_ip) {
             return Err(Error::conflict(format!(

@@ -11,7 +11,7 @@ use conclave_model::{
     Deployment, DeploymentId, DeploymentUpdate, ErrorCode, NodeInstance, NodeInstanceId, StartUpdate, Strictness,
     TenantName, UpdateId,
 };
-use conclave_store::{COMPONENT_LABEL, DeploymentInfo, SideEffects, StoreError, WritableResource};
+use conclave_store::{COMPONENT_LABEL, DeploymentInfo, SideEffects, StoreError, WritableResource, check_only};
 use conclave_types::ALLOW_REINSTALL_LABEL;
 use uuid::Uuid;
 
@@ -37,6 +37,13 @@ pub(crate) struct Version {
 
 impl Session {
     pub async fn update_start(&self, deployment: DeploymentId, request: StartUpdate) -> Result<DeploymentUpdate> {
+        // Planning takes too long for a check. The preview does it.
+        if check_only::is_active() {
+            self.store
+                .update_check_admission(&self.modifiable(&deployment).await?)
+                .await?;
+            check_only::stop().await;
+        }
         let PlannedUpdate {
             target,
             request,

@@ -28,6 +28,7 @@ impl Session {
             execution,
             can_resume: has_stopped && !self.store.execution_is_superseded(id).await?,
             waits_for: self.store.execution_waits_for(id).await?,
+            schedule_id: self.store.schedule_of_execution(id).await?,
         })
     }
 

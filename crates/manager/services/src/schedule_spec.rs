@@ -1,7 +1,9 @@
 //! Parses schedule definitions from requests and blueprints (docs/applications/automation.md#schedules).
 
 use conclave_model::stored::DeclaredSettings;
-use conclave_model::{DEFAULT_WAIT_AFTER_FAIL, ExecutionArguments, PutSchedule, ScheduleId, Strictness, non_empty};
+use conclave_model::{
+    DEFAULT_WAIT_AFTER_FAIL, ExecutionArguments, OptionalScheduleField, PutSchedule, ScheduleId, Strictness, non_empty,
+};
 use conclave_schedules::{Rule, Timetable, parse_schedule_time};
 use conclave_store::ScheduleSpec;
 use jiff::Timestamp;
@@ -32,20 +34,23 @@ pub(crate) fn new_schedule_spec(request: PutSchedule, now: Timestamp) -> Result<
 /// Applies a request to an existing schedule definition. Fields that the request omits keep their values.
 pub(crate) fn update_schedule_spec(request: PutSchedule, before: ScheduleSpec, now: Timestamp) -> Result<ScheduleSpec> {
     let time = |text: Option<String>| non_empty(text).map(|text| parse_schedule_time(&text, now)).transpose();
+    let is_reset = |field| request.reset.contains(&field);
+    let keeps_parameters = request.parameters.is_empty() && !is_reset(OptionalScheduleField::Parameters);
+    let kept_until = before.until.filter(|_| !is_reset(OptionalScheduleField::Until));
     let rule = parse_rule(&request, &before.rule)?;
     let arguments = request
         .execution_arguments
         .filter(|arguments| *arguments != ExecutionArguments::default());
     let mut after = ScheduleSpec {
         workflow: request.workflow_id.unwrap_or(before.workflow),
-        parameters: if request.parameters.is_empty() {
+        parameters: if keeps_parameters {
             before.parameters
         } else {
             request.parameters.into()
         },
         arguments: arguments.map_or(before.arguments, |arguments| json!(with_defaults(&arguments))),
         since: time(request.since)?.unwrap_or(before.since),
-        until: time(request.until)?.or(before.until),
+        until: time(request.until)?.or(kept_until),
         rule: serde_json::to_value(&rule)?,
         slip: request.slip.unwrap_or(before.slip),
         stop_on_fail: request.stop_on_fail.unwrap_or(before.stop_on_fail),
@@ -67,6 +72,7 @@ fn parse_rule(request: &PutSchedule, before: &Value) -> Result<Rule> {
     let weekdays: Vec<_> = request.weekdays.iter().map(|day| day.trim().to_uppercase()).collect();
     let weekdays = Some(weekdays).filter(|days| !days.is_empty());
     let recurrence = non_empty(request.recurrence.clone());
+    let keeps = |field| !request.reset.contains(&field);
     let is_repeated = recurrence.is_some() || count.is_some() || weekdays.is_some();
     match (non_empty(request.rrule.clone()), serde_json::from_value(before.clone())) {
         (Some(_), _) if is_repeated => Err(Error::bad_request(
@@ -82,9 +88,9 @@ fn parse_rule(request: &PutSchedule, before: &Value) -> Result<Rule> {
                 weekdays: days,
             }),
         ) => Ok(Rule::Repeated {
-            recurrence: recurrence.or(before),
-            count: count.or(previous_count),
-            weekdays: weekdays.or(days),
+            recurrence: recurrence.or(before.filter(|_| keeps(OptionalScheduleField::Recurrence))),
+            count: count.or(previous_count.filter(|_| keeps(OptionalScheduleField::Count))),
+            weekdays: weekdays.or(days.filter(|_| keeps(OptionalScheduleField::Weekdays))),
         }),
         (None, _) => Ok(Rule::Repeated {
             recurrence,
@@ -92,6 +98,16 @@ fn parse_rule(request: &PutSchedule, before: &Value) -> Result<Rule> {
             weekdays,
         }),
     }
+}
+
+/// Refuses a new timing under which an enabled schedule would never start its workflow.
+pub(crate) fn reject_if_never_due(spec: &ScheduleSpec, now: Timestamp) -> Result<()> {
+    if spec.enabled && spec.next.is_none() {
+        return Err(Error::bad_request(format!(
+            "since: the schedule would never run, because it has no occurrence after the current time, {now:.0}"
+        )));
+    }
+    Ok(())
 }
 
 /// Converts execution arguments to their stored form. Clients send `dry_run`, whereas blueprints use `is_dry_run`.

@@ -3,10 +3,11 @@
 use conclave_auth::Permission;
 use conclave_model::{DeploymentId, JsonObject, New, OfDeployment, PutSchedule, Schedule, ScheduleId};
 use conclave_runtime::clock;
-use conclave_schedules::Timetable;
+use conclave_schedules::{Timetable, split_zone};
 use conclave_store::{ListQuery, ScheduleSpec, StoreError, StoredSchedule};
+use conclave_types::Feature;
 
-use crate::schedule_spec::{new_schedule_spec, update_schedule_spec};
+use crate::schedule_spec::{new_schedule_spec, reject_if_never_due, update_schedule_spec};
 use crate::{Error, Result, Session};
 
 /// Maximum number of upcoming occurrences in a response.
@@ -32,7 +33,9 @@ impl Session {
         let deployment = self.modifiable(&of.deployment_id).await?;
         self.accept_schedule_parameters(deployment.id(), &request.parameters)
             .await?;
+        self.check_zone_is_supported(&request)?;
         let spec = new_schedule_spec(request, clock::now())?;
+        reject_if_never_due(&spec, clock::now())?;
         let creator = self.user_id();
         self.executor.schedule_check(deployment.clone(), creator, &spec).await?;
         self.store.schedule_create(&deployment, &id, &spec).await?;
@@ -43,6 +46,7 @@ impl Session {
         let deployment = self.modifiable(&of.deployment_id).await?;
         self.accept_schedule_parameters(deployment.id(), &request.parameters)
             .await?;
+        self.check_zone_is_supported(&request)?;
         loop {
             let stored = self
                 .store
@@ -50,6 +54,9 @@ impl Session {
                 .await?;
             let spec = update_schedule_spec(request.clone(), stored.spec.clone(), clock::now())?;
             self.check_editor(&stored, &spec)?;
+            if spec.since != stored.spec.since || spec.rule != stored.spec.rule {
+                reject_if_never_due(&spec, clock::now())?;
+            }
             if spec.enabled {
                 self.executor
                     .schedule_check(deployment.clone(), stored.creator, &spec)
@@ -65,6 +72,16 @@ impl Session {
     pub async fn schedule_delete(&self, id: ScheduleId, of: OfDeployment) -> Result<()> {
         let deployment = self.modifiable(&of.deployment_id).await?;
         Ok(self.store.schedule_delete(&deployment, &id).await?)
+    }
+
+    fn check_zone_is_supported(&self, request: &PutSchedule) -> Result<()> {
+        let (zone, _) = split_zone(request.recurrence.as_deref().unwrap_or_default());
+        if zone.is_some() && !self.cluster.supports(Feature::ScheduleTimeZones) {
+            return Err(Error::bad_request(
+                "recurrence: a time zone needs a finalized upgrade. Use UTC, or run `conclave cluster upgrade finalize`",
+            ));
+        }
+        Ok(())
     }
 
     async fn accept_schedule_parameters(&self, deployment: &DeploymentId, parameters: &JsonObject) -> Result<()> {

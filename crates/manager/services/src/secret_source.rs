@@ -2,7 +2,7 @@
 
 use conclave_model::{JsonObject, SecretKey, SecretSettings, TenantName, non_empty};
 use conclave_secrets::{ProviderOptions, SecretError, ValueType};
-use conclave_store::{EncryptedValueKind, ProviderRow, SecretRow, SecretSource, StoreError};
+use conclave_store::{EncryptedValueKind, ProviderRow, SecretRow, SecretSource, StoreError, check_only};
 use serde_json::Value;
 
 use crate::secret_schema::validate_and_serialize;
@@ -57,6 +57,7 @@ impl Session {
                 "provider_options: only a secret with an external provider has options",
             ));
         }
+        check_only::stop().await;
         let encrypted = match (value, existing.and_then(|secret| secret.value.as_ref())) {
             (Some(value), _) => {
                 let text = validate_and_serialize(tenant, value, schema).await?;

@@ -8,7 +8,7 @@ use conclave_model::{
 use conclave_secrets::VALUE_TYPE_OPTION;
 use conclave_store::{
     EncryptedValueKind, EncryptedValueLocation, MaskSubject, NewSecret, SecretChange, SecretRow, StoreError,
-    Visibility, WritableResource,
+    Visibility, WritableResource, check_only,
 };
 use serde_json::Value;
 
@@ -68,6 +68,7 @@ impl Session {
             .ok_or_else(|| StoreError::not_found("Secret", &key))?;
         let mut found = self.secret_without_value(&key).await?;
         if !options._skip_value && self.may_read_value(&row).await? {
+            check_only::stop().await;
             let content = self.reveal_secret(&row).await?;
             let is_json = row.schema.is_some() || content.as_ref().is_some_and(|content| content.is_json);
             let value = content.map(|content| content.text);
@@ -76,6 +77,12 @@ impl Session {
                 Some(text) if is_json => serde_json::from_str(&text).unwrap_or(Value::String(text)),
                 text => text.into(),
             };
+        } else if check_only::is_active() {
+            return Err(Error::forbidden(if row.is_hidden {
+                "only the creator of a hidden secret and the managers of its tenant may read its value"
+            } else {
+                "only users who may upload code may read the value of a secret"
+            }));
         } else if !options._skip_value {
             self.revealed.add_withheld(&row);
         }

@@ -8,7 +8,7 @@ use conclave_model::{
     ActivateUser, Activation, CountOr, CreateUser, CreateUserGroup, GetData, GroupMembership, GroupName, TenantRoles,
     UpdateUser, UpdateUserGroup, User, UserGroup, Username, non_empty,
 };
-use conclave_store::{AccountSource, Resource, StoreError, TenantScope, UserChange, UserRow};
+use conclave_store::{AccountSource, Resource, StoreError, TenantScope, UserChange, UserRow, check_only};
 
 use crate::permissions::check_role;
 use crate::{Error, Result, Session};
@@ -254,6 +254,7 @@ async fn validate_and_hash(password: &str) -> Result<String> {
             "a password must have {min} to {max} characters"
         )));
     }
+    check_only::stop().await;
     let password = password.to_owned();
     Ok(tokio::task::spawn_blocking(move || hash_password(&password)).await?)
 }

@@ -4,11 +4,12 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use conclave_model::{
-    List, New, PutWebhook, Time, Webhook, WebhookDelivery, WebhookEvent, WebhookEventType, WebhookName, summarize_error,
+    List, New, PutWebhook, Time, UpdateWebhook, Webhook, WebhookDelivery, WebhookEvent, WebhookEventType, WebhookName,
+    summarize_error,
 };
 use conclave_net::{HttpsClient, TrustedCas, WebhookFailure, WebhookMessage, WebhookReceiver, check_credential_url};
 use conclave_runtime::clock;
-use conclave_store::{EncryptedValueKind, NewWebhook, StoreError, StoredWebhook};
+use conclave_store::{EncryptedValueKind, NewWebhook, StoreError, StoredWebhook, check_only};
 use conclave_types::{Credential, SecretUrl, WebhookFormat};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
@@ -113,6 +114,36 @@ impl Session {
         })
     }
 
+    /// Changes only the settings that the request names.
+    pub async fn webhook_update(&self, name: WebhookName, request: UpdateWebhook) -> Result<Webhook> {
+        let target = self.modifiable(&name).await?;
+        self.store.webhooks_lock(&target).await?;
+        let stored = self.store.webhook_find(target.tenant(), &name).await?;
+        let stored = stored.ok_or_else(|| StoreError::not_found("Webhook", &name))?;
+        let confidential = self.confidential(&stored).await?;
+        let current: Webhook = self.read(&name).await?;
+        let authorization = request.authorization.or(confidential.authorization);
+        let settings = PutWebhook {
+            url: request.url.unwrap_or(confidential.url),
+            format: request.format.unwrap_or(current.format),
+            events: Some(request.events.unwrap_or(current.events)),
+            workflows: request.workflows.unwrap_or(current.workflows),
+            labels: request.labels.unwrap_or(current.labels),
+            secret: None,
+            authorization: authorization.filter(|header| !header.expose().is_empty()),
+            ca_cert: request.ca_cert.or(confidential.ca_cert),
+            console_url: request
+                .console_url
+                .or(current.console_url)
+                .filter(|url| !url.is_empty()),
+        };
+        let webhook = self.webhook_put(New::parse(name.0)?, settings).await?;
+        Ok(Webhook {
+            secret: None,
+            ..webhook
+        })
+    }
+
     pub async fn webhook_delete(&self, name: WebhookName) -> Result<Webhook> {
         let target = self.modifiable(&name).await?;
         let webhook = self.get(name).await?;
@@ -132,6 +163,7 @@ impl Session {
         let target = self.modifiable(&name).await?;
         let webhook = self.store.webhook_find(target.tenant(), &name).await?;
         let webhook = webhook.ok_or_else(|| StoreError::not_found("Webhook", &name))?;
+        check_only::stop().await;
         let event = WebhookEvent {
             event_type: WebhookEventType::Test,
             timestamp: Time(clock::now()),

@@ -3,7 +3,7 @@
 //! of the deployments.
 
 use std::fs::File;
-use std::io::{Seek, Write};
+use std::io::{Read, Seek, Write};
 use std::path::Path;
 
 use conclave_store::TableSchema;
@@ -15,6 +15,8 @@ use crate::SnapshotError;
 
 /// The format version that is written. Increase it when existing releases could not read the new archives.
 const FORMAT_VERSION: u32 = 2;
+/// An upload is decompressed to at most this many times its size. The restore checks any rest, within its own limits.
+const MAX_VERIFIED_GROWTH: u64 = 100;
 pub(crate) const ENTRIES_FILE: &str = "entries.json";
 pub(crate) const METADATA_FILE: &str = "metadata.json";
 pub(crate) const DATABASE_DIR: &str = "record";
@@ -103,6 +105,20 @@ pub(crate) fn open(archive: File) -> Result<ZipArchive<File>, SnapshotError> {
         Some(_) => Ok(zip),
         None => Err(invalid(format!("it has no {METADATA_FILE}"))),
     }
+}
+
+/// Checks the checksum of every entry, as far as the entries fit into [`MAX_VERIFIED_GROWTH`]. This function blocks.
+pub(crate) fn verify(archive: File) -> Result<(), SnapshotError> {
+    let damaged = |reason: String| SnapshotError::Archive(format!("the snapshot is damaged: {reason}"));
+    let length = archive.metadata().map_err(|error| damaged(error.to_string()))?.len();
+    let mut budget = length.saturating_mul(MAX_VERIFIED_GROWTH);
+    let mut zip = open(archive)?;
+    for index in 0..zip.len() {
+        let mut entry = zip.by_index(index).map_err(|error| damaged(error.to_string()))?;
+        let copied = std::io::copy(&mut entry.by_ref().take(budget), &mut std::io::sink());
+        budget -= copied.map_err(|error| damaged(format!("{}: {error}", String::from_utf8_lossy(entry.name_raw()))))?;
+    }
+    Ok(())
 }
 
 /// Returns the number of entries and the uncompressed size that the archive declares. This function blocks.

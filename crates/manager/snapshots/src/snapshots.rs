@@ -126,7 +126,7 @@ impl Snapshots {
         let open = || std::fs::File::open(zip_path).map_err(SnapshotError::system("read", zip_path));
         let to_check = open()?;
         let archive = open()?;
-        compute(move || archive::open(to_check).map(drop)).await??;
+        compute(move || archive::verify(to_check)).await??;
         let Inner { store, files, .. } = &*self.inner;
         // The uncommitted row makes a concurrent upload wait, so that it cannot replace the archive.
         store.snapshot_create(new, None).await?;

@@ -15,7 +15,8 @@ use conclave_runtime::{Live, Tasks, job};
 use conclave_services::{BrokerView, ClusterError, ClusterView, Invitation, NodeView};
 use conclave_status::rolling_restart::{self, RestartOptions};
 use conclave_status::{ClusterStatus, Health, NodeStatus, Service};
-use conclave_status_api::{ClusterEventFeed, StatusCollector, start_restart, stored_restart};
+use conclave_status_api::{ClusterEventFeed, StatusCollector, plan_restart, start_restart, stored_restart};
+use conclave_store::check_only;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -234,6 +235,9 @@ impl ClusterView for RaftView {
     async fn make_active(&self, name: &str, user: &str) -> Result<(), ClusterError> {
         let target = self.node_record(name)?;
         let admin = self.admin_for(user);
+        if check_only::is_active() {
+            return admin.check_active_candidate(&target).await.map_err(to_cluster_error);
+        }
         let switchover = self
             .tasks
             .spawn("planned switchover", async move { admin.make_active(&target).await });
@@ -245,6 +249,7 @@ impl ClusterView for RaftView {
 
     async fn set_drained(&self, name: &str, is_drained: bool, user: &str) -> Result<(), ClusterError> {
         let id = self.node_record(name)?.id;
+        check_only::stop().await;
         self.admin_for(user)
             .set_drained(id, is_drained)
             .await
@@ -262,18 +267,27 @@ impl ClusterView for RaftView {
         stored_restart(&self.consensus.state().borrow()).ok()?.map(restart_view)
     }
 
-    async fn start_rolling_restart(&self, user: &str) -> Result<RollingRestart, ClusterError> {
+    async fn start_rolling_restart(&self, node: Option<&str>, user: &str) -> Result<RollingRestart, ClusterError> {
         if self.is_embedded {
             return Err(ClusterError::Rejected("an embedded manager cannot restart".into()));
         }
         let status = self.status.status().await;
-        let started = start_restart(&self.admin_for(user), RestartOptions::default(), &status).await;
+        let mut planned = plan_restart(RestartOptions::default(), &status).map_err(to_cluster_error)?;
+        if let Some(name) = node {
+            planned.limit_to(&self.node_record(name)?.name);
+        }
+        check_only::stop().await;
+        let started = start_restart(&self.admin_for(user), planned).await;
         started.map(restart_view).map_err(to_cluster_error)
     }
 
     async fn remove(&self, name: &str, user: &str) -> Result<(), ClusterError> {
+        let node = self.node_record(name)?;
+        if check_only::is_active() {
+            return self.admin.check_removal(&node).await.map_err(to_cluster_error);
+        }
         self.admin_for(user)
-            .remove(&self.node_record(name)?, DataLoss::Refuse)
+            .remove(&node, DataLoss::Refuse)
             .await
             .map(drop)
             .map_err(to_cluster_error)

@@ -31,7 +31,8 @@ pub(super) fn routes() -> Vec<Route> {
         /// Deletes a blueprint that has no deployments. With `force`, other blueprints may still import it.
         DELETE "/blueprints/{id}", BlueprintDelete =>
             Session::blueprint_delete(id: Path, options: Query)
-                .errors(&[ErrorCode::DependentExists, ErrorCode::BlueprintInUse]).audited("delete blueprint", "force");
+                .errors(&[ErrorCode::DependentExists, ErrorCode::BlueprintInUse]).audited("delete blueprint", "force")
+                .checkable();
         /// Downloads the archive that was uploaded.
         GET "/blueprints/{id}/archive", BlueprintDownload => archive(id: Path);
         /// Widens the visibility of a blueprint.

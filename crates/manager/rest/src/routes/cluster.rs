@@ -60,7 +60,7 @@ pub(super) fn routes() -> Vec<Route> {
         /// Makes another node the active one.
         PATCH "/cluster", ClusterConfigUpdate => cluster_update(request: LenientBody)
             .audited("configure cluster", "master")
-            .actions(&[("master", "*", "make node active")]);
+            .actions(&[("master", "*", "make node active")]).checkable();
         /// Lists the nodes, as Cloudify 4.x does.
         GET "/cluster/nodes", ClusterNodeList => Session::cluster_nodes();
         /// Returns a node, as Cloudify 4.x does.
@@ -73,17 +73,21 @@ pub(super) fn routes() -> Vec<Route> {
             Session::cluster_node_update(name: Path, options: LenientBody).audited("configure node", "");
         /// Removes a node other than the active one.
         DELETE "/cluster/nodes/{name}", ClusterNodeRemove => Session::cluster_node_remove(name: Path)
-            .audited("remove node", "");
+            .audited("remove node", "").checkable();
         /// Drains a node. It hands over its roles and executions, and takes no new work. Running operations continue.
         PUT "/cluster/nodes/{name}/drain", ClusterNodeConfigUpdate => set_drained[true](name: Path)
-            .audited("drain node", "");
+            .audited("drain node", "").checkable();
         /// Lets a drained node take work again.
         DELETE "/cluster/nodes/{name}/drain", ClusterNodeConfigUpdate => set_drained[false](name: Path)
-            .audited("undrain node", "");
+            .audited("undrain node", "").checkable();
         /// Returns the state of the latest rolling restart.
         GET "/cluster/restart", ClusterStatusGet => rolling_restart().errors(&[ErrorCode::NotFound]);
         /// Starts to restart the nodes, one at a time.
-        POST "/cluster/restart", ClusterConfigUpdate => start_rolling_restart().audited("start rolling restart", "");
+        POST "/cluster/restart", ClusterConfigUpdate => start_rolling_restart().audited("start rolling restart", "")
+            .checkable();
+        /// Starts to restart one node, with the steps of a rolling restart.
+        POST "/cluster/nodes/{name}/restart", ClusterConfigUpdate => restart_node(name: Path).audited("restart node", "")
+            .checkable();
     }
 }
 
@@ -184,6 +188,11 @@ async fn rolling_restart(session: &Session) -> Result<RollingRestart> {
 async fn start_rolling_restart(session: &Session) -> Result<RollingRestart> {
     Ok(session
         .cluster
-        .start_rolling_restart(session.username().as_str())
+        .start_rolling_restart(None, session.username().as_str())
         .await?)
+}
+
+async fn restart_node(session: &Session, name: String) -> Result<RollingRestart> {
+    let user = session.username().as_str();
+    Ok(session.cluster.start_rolling_restart(Some(&name), user).await?)
 }

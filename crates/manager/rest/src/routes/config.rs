@@ -27,10 +27,10 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/maintenance", MaintenanceModeGet => maintenance();
         /// Enters maintenance mode when the running executions have ended.
         POST "/maintenance/activate", MaintenanceModeSet => set_maintenance[true]().or_status(&[304])
-            .audited("enter maintenance mode", "");
+            .audited("enter maintenance mode", "").checkable();
         /// Leaves maintenance mode.
         POST "/maintenance/deactivate", MaintenanceModeSet => set_maintenance[false]().or_status(&[304])
-            .audited("end maintenance mode", "");
+            .audited("end maintenance mode", "").checkable();
         /// Confirms that no license is needed.
         GET "/license-check", Access::Login => Session::license_check();
         /// Lists the uploaded license.

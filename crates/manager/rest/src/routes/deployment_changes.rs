@@ -40,7 +40,7 @@ pub(super) fn routes() -> Vec<Route> {
                     skip_install skip_uninstall skip_reinstall skip_drift_check skip_heal force_reinstall \
                     reinstall_on_failure ignore_failure install_first update_plugins runtime_only_evaluation \
                     auto_correct_types force allow_reinstall reevaluate_active_statuses")
-                .actions(&[("preview", "true", "preview deployment update")]);
+                .actions(&[("preview", "true", "preview deployment update")]).checkable();
         /// Updates a deployment, like POST.
         PUT "/deployment-updates/{id}/update/initiate", DeploymentUpdateCreate =>
             Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS).idempotent()

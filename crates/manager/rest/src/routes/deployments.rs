@@ -51,11 +51,12 @@ pub(super) fn routes() -> Vec<Route> {
         /// Changes the labels, display name or owner of a deployment.
         PATCH "/deployments/{id}", DeploymentUpdate =>
             Session::deployment_edit(id: Path, request: Body).errors(&[ErrorCode::ParentNotFound])
-                .audited("update deployment", "display_name creator labels deletion_protection");
+                .audited("update deployment", "display_name creator labels deletion_protection").checkable();
         /// Deletes an uninstalled deployment, with its executions and files.
         DELETE "/deployments/{id}", DeploymentDelete =>
             Session::deployment_delete(id: Path, options: Query).errors(&[ErrorCode::DependentExists])
-                .audited("delete deployment", "force ignore_live_nodes recursive delete_logs delete_db_mode");
+                .audited("delete deployment", "force ignore_live_nodes recursive delete_logs delete_db_mode")
+                .checkable();
         /// Evaluates the outputs of a deployment.
         GET "/deployments/{id}/outputs", DeploymentModificationOutputs =>
             Session::deployment_outputs(id: Path).errors(&[ErrorCode::FunctionsEvaluation]);
@@ -72,7 +73,7 @@ pub(super) fn routes() -> Vec<Route> {
                     ("action", "pause", "pause policies"),
                     ("action", "resume", "resume policies"),
                     ("action", "release", "release policies"),
-                ]);
+                ]).checkable();
         /// Widens the visibility of a deployment.
         PATCH "/deployments/{id}/set-visibility", DeploymentSetVisibility =>
             Session::visibility_set<Deployment>(id: Path, request: Body)
@@ -109,7 +110,7 @@ pub(super) fn routes() -> Vec<Route> {
         DELETE "/deployment-groups/{id}", DeploymentGroupDelete =>
             Session::deployment_group_delete(id: Path, options: Query).errors(&[ErrorCode::DependentExists])
                 .audited("delete deployment group", "delete_deployments force ignore_live_nodes recursive \
-                    delete_logs delete_db_mode");
+                    delete_logs delete_db_mode").checkable();
         /// Lists the dependencies between deployments.
         GET "/deployments/inter-deployment-dependencies", InterDeploymentDependencyList =>
             list<Dependency>(selection: Raw);

@@ -32,7 +32,8 @@ pub(super) fn routes() -> Vec<Route> {
             Session::execution_start(request: Body).created().errors(START_ERRORS).idempotent()
                 .audited("start execution", "deployment_id workflow_id id parameters:keys allow_custom_parameters \
                     force queue dry_run scheduled_time wait_after_fail")
-                .actions(&[("dry_run", "true", "start dry run"), ("scheduled_time", "*", "schedule execution")]);
+                .actions(&[("dry_run", "true", "start dry run"), ("scheduled_time", "*", "schedule execution")])
+                .checkable();
         /// Returns the instances that a request to start a workflow would create, change or delete.
         POST "/execution-previews", ExecutionStart =>
             Session::execution_preview(request: Body).errors(START_ERRORS).read_only();
@@ -52,7 +53,7 @@ pub(super) fn routes() -> Vec<Route> {
                 ("action", "kill", "kill execution"),
                 ("action", "resume", "resume execution"),
                 ("action", "force-resume", "force-resume execution"),
-            ]);
+            ]).checkable();
         /// Returns whether an execution has left the queue.
         GET "/executions/{id}/should-start", ExecutionShouldStart => Session::execution_should_start(id: Path);
         /// Lists execution groups.
@@ -75,7 +76,7 @@ pub(super) fn routes() -> Vec<Route> {
                     ("action", "kill", "kill execution group"),
                     ("action", "resume", "resume execution group"),
                     ("action", "force-resume", "force-resume execution group"),
-                ]);
+                ]).checkable();
         /// Changes the concurrency or the outcome groups of an execution group.
         PATCH "/execution-groups/{id}", ExecutionGroupUpdate =>
             Session::execution_group_update(id: Path, request: Body)
@@ -88,16 +89,16 @@ pub(super) fn routes() -> Vec<Route> {
         PUT "/execution-schedules/{id}", ExecutionScheduleCreate =>
             Session::schedule_create(id: Path, of: Query, request: Body).created().errors(START_ERRORS).idempotent()
                 .audited("create schedule", "deployment_id workflow_id parameters:keys execution_arguments since \
-                    until recurrence count weekdays rrule slip stop_on_fail enabled");
+                    until recurrence count weekdays rrule slip stop_on_fail enabled reset");
         /// Changes a schedule.
         PATCH "/execution-schedules/{id}", ExecutionScheduleCreate =>
             Session::schedule_update(id: Path, of: Query, request: Body).created().errors(START_ERRORS)
                 .audited("update schedule", "deployment_id workflow_id parameters:keys execution_arguments since \
-                    until recurrence count weekdays rrule slip stop_on_fail enabled")
-                .actions(&[("enabled", "false", "pause schedule"), ("enabled", "true", "resume schedule")]);
+                    until recurrence count weekdays rrule slip stop_on_fail enabled reset")
+                .actions(&[("enabled", "false", "pause schedule"), ("enabled", "true", "resume schedule")]).checkable();
         /// Deletes a schedule.
         DELETE "/execution-schedules/{id}", ExecutionScheduleCreate =>
-            Session::schedule_delete(id: Path, of: Query).audited("delete schedule", "deployment_id");
+            Session::schedule_delete(id: Path, of: Query).audited("delete schedule", "deployment_id").checkable();
     }
 }
 

@@ -58,16 +58,18 @@ pub(super) fn routes() -> Vec<Route> {
         POST "/users/{name}", Access::Handler(UserUpdate, "not for one's own password") =>
             Session::user_update(name: Path, request: SecretBody)
                 .audited("update user", "password:hidden role show_getting_started")
-                .actions(&[("password", "*", "change password"), ("role", "*", "change system role")]);
+                .actions(&[("password", "*", "change password"), ("role", "*", "change system role")]).checkable();
         /// Deletes a user who owns nothing and is in no tenant or group.
         DELETE "/users/{name}", UserDelete => Session::user_delete(name: Path).errors(&[ErrorCode::DependentExists])
-            .audited("delete user", "");
+            .audited("delete user", "").checkable();
         /// Activates or deactivates a user. Both revoke the user's sessions and tokens.
         POST "/users/active/{name}", UserSetActivated => Session::user_activate(name: Path, request: Body)
             .audited("set user activation", "action")
-            .actions(&[("action", "activate", "activate user"), ("action", "deactivate", "deactivate user")]);
+            .actions(&[("action", "activate", "activate user"), ("action", "deactivate", "deactivate user")])
+            .checkable();
         /// Ends the lockout that failed logins have caused.
-        POST "/users/unlock/{name}", UserUnlock => Session::user_unlock(name: Path).audited("unlock user", "");
+        POST "/users/unlock/{name}", UserUnlock => Session::user_unlock(name: Path).audited("unlock user", "")
+            .checkable();
         /// Lists user groups.
         GET "/user-groups", UserGroupList => list_with_data<UserGroup>(options: Query, selection: Raw);
         /// Creates a user group.
@@ -83,10 +85,11 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/user-groups/{name}", UserGroupGet => Session::user_group_get(name: Path, options: Query);
         /// Changes the system role of a user group, or its group at the OpenID Connect provider.
         POST "/user-groups/{name}", UserGroupUpdate => Session::user_group_update(name: Path, request: Body)
-            .audited("update group", "role oidc_group");
+            .audited("update group", "role oidc_group").checkable();
         /// Deletes a user group that has no users and is in no tenant.
         DELETE "/user-groups/{name}", UserGroupDelete =>
-            Session::user_group_delete(name: Path).errors(&[ErrorCode::DependentExists]).audited("delete group", "");
+            Session::user_group_delete(name: Path).errors(&[ErrorCode::DependentExists]).audited("delete group", "")
+                .checkable();
         /// Lists the caller's tenants.
         GET "/tenants", TenantList => tenants(options: Query, selection: Raw);
         /// Gives a user a role in a tenant.
@@ -114,7 +117,8 @@ pub(super) fn routes() -> Vec<Route> {
         POST "/tenants/{name}", TenantCreate => Session::tenant_create(name: Path, request: OptionalBody).created()
             .audited("create tenant", "rabbitmq_password:hidden");
         /// Deletes an empty tenant.
-        DELETE "/tenants/{name}", TenantDelete => Session::tenant_delete(name: Path).audited("delete tenant", "");
+        DELETE "/tenants/{name}", TenantDelete => Session::tenant_delete(name: Path).audited("delete tenant", "")
+            .checkable();
         /// Lists the caller's API tokens. Administrators see all.
         GET "/tokens", TokenGet => tokens(selection: Raw);
         /// Creates an API token, which can be limited to one tenant and a role. Only this response contains its value.
@@ -126,7 +130,7 @@ pub(super) fn routes() -> Vec<Route> {
         /// Returns an API token without its value.
         GET "/tokens/{id}", ListToken => Session::token_get(id: Path);
         /// Revokes an API token.
-        DELETE "/tokens/{id}", DeleteToken => Session::token_delete(id: Path).audited("revoke token", "");
+        DELETE "/tokens/{id}", DeleteToken => Session::token_delete(id: Path).audited("revoke token", "").checkable();
         /// Lists the permissions of all roles.
         GET "/permissions", Administrators => permissions[None](paging: StrictQuery);
         /// Lists the permissions of a role.

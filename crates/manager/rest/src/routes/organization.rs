@@ -25,9 +25,9 @@ pub(super) fn routes() -> Vec<Route> {
             .audited("create site", "location visibility private_resource");
         /// Renames or moves a site, or widens its visibility.
         POST "/sites/{name}", SiteUpdate => Session::site_update(name: Path, request: Body)
-            .audited("update site", "new_name location visibility private_resource");
+            .audited("update site", "new_name location visibility private_resource").checkable();
         /// Deletes a site, and detaches its deployments.
-        DELETE "/sites/{name}", SiteDelete => Session::site_delete(name: Path).audited("delete site", "");
+        DELETE "/sites/{name}", SiteDelete => Session::site_delete(name: Path).audited("delete site", "").checkable();
         /// Lists the saved filters of blueprints.
         GET "/filters/blueprints", FilterList => filters[&BLUEPRINTS](selection: Raw);
         /// Returns a filter of blueprints.

@@ -30,7 +30,7 @@ pub(super) fn routes() -> Vec<Route> {
         /// Deletes a plugin. With `force`, blueprints may still use it.
         DELETE "/plugins/{id}", PluginDelete =>
             Session::plugin_delete(id: Path, options: OptionalBody).errors(&[ErrorCode::PluginInUse]).without_retry()
-                .audited("delete plugin", "force");
+                .audited("delete plugin", "force").checkable();
         /// Changes the owner, labels or resource tags of a plugin.
         PATCH "/plugins/{id}", PluginUpload => Session::plugin_update(id: Path, request: Body)
             .audited("update plugin", "creator labels blueprint_labels resource_tags:keys");

@@ -18,7 +18,7 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/secrets", SecretList => list<Secret>(selection: Raw);
         /// Returns a secret. Its value is empty if it is hidden from the caller, or the caller cannot upload code.
         GET "/secrets/{key}", SecretGet =>
-            Session::secret_get(key: Path, options: Query).errors(&[ErrorCode::FailedDependency]);
+            Session::secret_get(key: Path, options: Query).errors(&[ErrorCode::FailedDependency]).checkable();
         /// Creates a secret.
         PUT "/secrets/{key}", SecretCreate => Session::secret_create(key: Path, request: SecretBody)
             .audited("create secret", "value:hidden is_hidden_value provider_name provider_options:keys visibility \
@@ -27,9 +27,10 @@ pub(super) fn routes() -> Vec<Route> {
         /// Changes a secret.
         PATCH "/secrets/{key}", SecretUpdate => Session::secret_update(key: Path, request: SecretBody)
             .audited("update secret", "value:hidden is_hidden_value provider_name provider_options:keys visibility \
-                private_resource creator");
+                private_resource creator").checkable();
         /// Deletes a secret.
-        DELETE "/secrets/{key}", SecretDelete => Session::secret_delete(key: Path).audited("delete secret", "");
+        DELETE "/secrets/{key}", SecretDelete => Session::secret_delete(key: Path).audited("delete secret", "")
+            .checkable();
         /// Widens the visibility of a secret.
         PATCH "/secrets/{key}/set-visibility", SecretUpdate =>
             Session::secret_visibility_set(key: Path, request: Body)

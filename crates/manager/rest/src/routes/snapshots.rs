@@ -36,7 +36,8 @@ pub(super) fn routes() -> Vec<Route> {
             .audited("set snapshot status", "status error:hidden");
         /// Deletes a snapshot.
         DELETE "/snapshots/{id}", SnapshotDelete =>
-            Session::snapshot_delete(id: Path).errors(&[ErrorCode::DependentExists]).audited("delete snapshot", "");
+            Session::snapshot_delete(id: Path).errors(&[ErrorCode::DependentExists]).audited("delete snapshot", "")
+                .checkable();
         /// Downloads a snapshot.
         GET "/snapshots/{id}/archive", SnapshotDownload => download(id: Path).errors(&[ErrorCode::SnapshotAction]);
         /// Uploads a snapshot of Conclave or Cloudify.
@@ -49,7 +50,7 @@ pub(super) fn routes() -> Vec<Route> {
         POST "/snapshots/{id}/restore", SnapshotRestore =>
             Session::snapshot_restore(id: Path, request: Body).errors(&[ErrorCode::SnapshotAction]).idempotent()
                 .audited("restore snapshot", "force restore_certificates no_reboot ignore_plugin_failure \
-                    recreate_deployments_envs");
+                    recreate_deployments_envs").checkable();
         /// Returns whether a restore is `running` or `not-running`.
         GET "/snapshot-status", Access::Open => restore_status().errors(&[ErrorCode::Unavailable]);
         /// Lists log bundles.
@@ -62,7 +63,7 @@ pub(super) fn routes() -> Vec<Route> {
                 .audited("create log bundle", "queue");
         /// Deletes a log bundle.
         DELETE "/log-bundles/{id}", LogBundleDelete => Session::log_bundle_delete(id: Path)
-            .audited("delete log bundle", "");
+            .audited("delete log bundle", "").checkable();
         /// Downloads a log bundle.
         GET "/log-bundles/{id}/archive", LogBundleDownload =>
             download_logs(id: Path).errors(&[ErrorCode::LogBundleAction]);

@@ -2,6 +2,7 @@
 //! executing it, and costs an extra round trip.
 
 pub(crate) mod batcher;
+pub mod check_only;
 pub(crate) mod commit_markers;
 pub(crate) mod connection_checks;
 pub(crate) mod connection_manager;
@@ -163,10 +164,13 @@ macro_rules! statement_methods {
             }
 
             pub(crate) async fn $read(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
-                self.$method(sql, parameters).await.map_err(StoreError::from_read)
+                self.$method(check_only::without_lock(sql), parameters)
+                    .await
+                    .map_err(StoreError::from_read)
             }
 
             pub(crate) async fn $write(&self, sql: &str, parameters: Parameters<'_>) -> Result<$result, StoreError> {
+                check_only::stop().await;
                 self.$method(sql, parameters)
                     .await
                     .map_err(StoreError::from_write)
@@ -305,7 +309,9 @@ impl<Access> Connection<Access> {
         Ok(transaction)
     }
 
+    /// Precedes every write outside a [`Transaction`].
     async fn begin_request(&self) -> Result<(), Error> {
+        check_only::stop().await;
         match &self.request {
             Some(request) => request.begin(&self.client).await,
             None => Ok(()),
@@ -334,6 +340,7 @@ impl Transaction<'_> {
     }
 
     pub(crate) async fn execute(&self, sql: &str, parameters: Parameters<'_>) -> Result<u64, Error> {
+        check_only::stop().await;
         run_cached!(self.client, execute, sql, parameters)
     }
 
@@ -342,6 +349,7 @@ impl Transaction<'_> {
     }
 
     pub(crate) async fn commit(self) -> Result<(), StoreError> {
+        check_only::stop().await;
         self.end().await.map_err(StoreError::from_write)
     }
 

@@ -12,7 +12,7 @@ use crate::connection::Transaction;
 use crate::deployments::dependents::{Dependents, Interruption, is_provider_being_removed};
 use crate::executions::execution_states::{ENDED, INACTIVE};
 use crate::executions::superseded::{replan_if_superseded, superseded_reason};
-use crate::{Authority, NewExecution, StoreError};
+use crate::{Authority, NewExecution, Store, StoreError, WritableResource};
 
 /// An execution that is to begin.
 #[derive(Debug, Clone)]
@@ -65,6 +65,33 @@ pub(super) async fn admit(transaction: &Transaction<'_>, candidate: &Candidate) 
         replan_if_superseded(transaction, candidate.id).await?;
     }
     Ok(verdict)
+}
+
+impl Store {
+    /// Fails if no update of this deployment could begin now, whatever it changes.
+    pub async fn update_check_admission(&self, target: &WritableResource<DeploymentId>) -> Result<(), StoreError> {
+        let mut client = self.client().await?;
+        let transaction = client.read_transaction().await?;
+        let candidate = Candidate {
+            id: ExecutionId(Uuid::nil()),
+            workflow: "update".into(),
+            group: None,
+            deployment_row: crate::deployments::lock_deployment(&transaction, target.tenant(), target.id()).await?,
+            deployment: target.id().clone(),
+            user: target.reader().user.clone(),
+            is_forced: false,
+            is_recursive: false,
+            is_resumed: false,
+            is_new: true,
+            respects_dependents: false,
+            requesters: Vec::new(),
+        };
+        match admit(&transaction, &candidate).await? {
+            Verdict::Begin => Ok(()),
+            Verdict::Wait { until, .. } => Err(StoreError::Conflict(format!("an update can only begin {until}"))),
+            Verdict::Refuse(refusal) => Err(refusal),
+        }
+    }
 }
 
 fn decide(candidate: &Candidate, obstacles: Obstacles) -> Verdict {

@@ -114,6 +114,17 @@ fn schedule_from_row(row: &Row) -> Result<StoredSchedule, StoreError> {
 }
 
 impl Store {
+    /// Returns the ID of the schedule that has started an execution, if that schedule still exists.
+    pub async fn schedule_of_execution(
+        &self,
+        execution: conclave_types::ExecutionId,
+    ) -> Result<Option<String>, StoreError> {
+        let sql = "SELECT s.id FROM executions e JOIN execution_schedules s ON s.row_id = e.schedule_row_id
+            WHERE e.id = $1";
+        let row = self.client().await?.read_opt(sql, &[&execution.0]).await?;
+        Ok(row.map(|row| row.get(0)))
+    }
+
     /// Stores a new schedule.
     ///
     /// # Errors

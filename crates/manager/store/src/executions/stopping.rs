@@ -105,6 +105,9 @@ impl Store {
         sql: &str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<(), StoreError> {
+        if crate::check_only::is_active() {
+            return Ok(());
+        }
         let times = LeaseTimes::scaled(conclave_runtime::timeout_scale());
         let mut watch = LeaseWatch::default();
         let mut read_at = Instant::now();

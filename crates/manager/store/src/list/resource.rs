@@ -14,6 +14,7 @@ pub struct Resource {
     view: &'static str,
     /// Columns for filtering and sorting. The first one identifies an object.
     columns: &'static [&'static str],
+    /// The column or expression in which `_search` looks.
     search: &'static str,
     order: &'static str,
     guard: VisibilitySource,
@@ -197,7 +198,11 @@ impl Resource {
     );
     resource!(
         /// Events and logs.
-        EVENTS, "Event", "api_events", search "message", order "reported_timestamp, _storage_id",
+        EVENTS, "Event", "api_events",
+        // This is the line as the console and `cfy` show it, without the escape codes for colours.
+        search r"concat_ws(' ', node_instance_id, operation, CASE WHEN strpos(message, E'\x1b') = 0 THEN message
+            ELSE regexp_replace(message, '\x1b\[[0-9;?]*[A-Za-z]', '', 'g') END)",
+        order "reported_timestamp, _storage_id",
         seen by VisibilitySource::Execution("execution_id"),
         ["_storage_id", "timestamp", "reported_timestamp", "type", "event_type", "logger", "level", "message",
          "operation", "node_instance_id", "node_id", "node_name", "source_id", "target_id", "manager_name",
@@ -301,7 +306,8 @@ impl Resource {
     );
     resource!(
         /// API tokens, without their secrets.
-        TOKENS, "Token", "api_tokens", search "id", order "created_at", seen by VisibilitySource::None,
+        TOKENS, "Token", "api_tokens", search "concat_ws(' ', id, username, object ->> 'description')",
+        order "created_at", seen by VisibilitySource::None,
         ["id", "username", "created_at"]
     );
 

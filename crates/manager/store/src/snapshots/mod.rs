@@ -166,23 +166,24 @@ impl Store {
         let transaction = client.transaction().await?;
         let lock = "SELECT FROM snapshots WHERE id = $1 FOR UPDATE";
         transaction.read(lock, &[&target.id()]).await?;
-        let sql = format!(
-            "WITH used AS (SELECT e.id, e.workflow_id FROM executions e WHERE e.is_system_workflow AND {IS_ACTIVE}
-                    AND (e.id = (SELECT execution_id FROM snapshots WHERE id = $1)
-                        OR e.id = (SELECT execution_id FROM restoration WHERE snapshot_id = $1))),
-                gone AS (DELETE FROM snapshots WHERE id = $1 AND NOT EXISTS (SELECT FROM used) RETURNING id)
-            SELECT (SELECT count(*) FROM gone), (SELECT min(id::text || ' (' || workflow_id || ')') FROM used)"
+        let user = format!(
+            "SELECT min(e.id::text || ' (' || e.workflow_id || ')') FROM executions e
+            WHERE e.is_system_workflow AND {IS_ACTIVE} AND (e.id = (SELECT execution_id FROM snapshots WHERE id = $1)
+                OR e.id = (SELECT execution_id FROM restoration WHERE snapshot_id = $1))"
         );
-        let row = transaction.write_one(&sql, &[&target.id()]).await?;
-        let deleted: i64 = row.get(0);
-        let used: Option<String> = row.get(1);
-        match used {
-            Some(execution) => Err(StoreError::InUse(format!(
+        let execution: Option<String> = transaction.read_one(&user, &[&target.id()]).await?.get(0);
+        if let Some(execution) = execution {
+            return Err(StoreError::InUse(format!(
                 "Snapshot `{}` is in use by execution {execution}: wait for it to finish, or cancel it",
                 target.id()
-            ))),
-            None if deleted == 0 => Err(target.not_found()),
-            None => transaction.commit().await,
+            )));
+        }
+        match transaction
+            .write("DELETE FROM snapshots WHERE id = $1", &[&target.id()])
+            .await?
+        {
+            0 => Err(target.not_found()),
+            _ => transaction.commit().await,
         }
     }
 

@@ -33,6 +33,20 @@ impl std::fmt::Display for Member<'_> {
     }
 }
 
+/// The tables of the resources that users create. Foreign keys protect the rest, but only when the deletion is tried.
+const RESOURCE_TABLES: [&str; 10] = [
+    "blueprints",
+    "blueprints_filters",
+    "deployment_groups",
+    "deployments",
+    "deployments_filters",
+    "plugins",
+    "secrets",
+    "secrets_providers",
+    "sites",
+    "webhooks",
+];
+
 impl Store {
     /// Returns whether a tenant exists.
     pub async fn tenant_exists(&self, name: &TenantName) -> Result<bool, StoreError> {
@@ -75,6 +89,16 @@ impl Store {
                 "tenant `{name}` has users or groups: remove them first"
             )));
         }
+        let not_empty = || {
+            StoreError::Conflict(format!(
+                "tenant `{name}` is not empty: delete its deployments, blueprints, webhooks and other resources first"
+            ))
+        };
+        let is_used = RESOURCE_TABLES.map(|table| format!("EXISTS (SELECT FROM {table} WHERE tenant_name = $1)"));
+        let has_resources = format!("SELECT {}", is_used.join(" OR "));
+        if transaction.read_one(&has_resources, &[&name]).await?.get(0) {
+            return Err(not_empty());
+        }
         // Finished executions without a deployment, such as the upload of a deleted blueprint, are deleted with the
         // tenant.
         let ended = format!(
@@ -86,10 +110,7 @@ impl Store {
             .execute("DELETE FROM tenants WHERE name = $1", &[&name])
             .await
             .map_err(|error| match StoreError::from_write(error) {
-                StoreError::Conflict(_) => StoreError::Conflict(format!(
-                    "tenant `{name}` is not empty: delete its deployments, blueprints, webhooks and other resources \
-                     first"
-                )),
+                StoreError::Conflict(_) => not_empty(),
                 other => other,
             })?;
         if deleted == 0 {

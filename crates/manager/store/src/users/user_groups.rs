@@ -77,14 +77,18 @@ impl Store {
     /// # Errors
     /// [`StoreError::NotFound`] if the group does not exist; [`StoreError::InUse`] if it has members or is in a tenant.
     pub async fn user_group_delete(&self, cluster: &WritableCluster, name: &GroupName) -> Result<(), StoreError> {
-        let sql = "DELETE FROM user_groups WHERE name = $1";
-        let deleted = self.writer(cluster).await?.execute(sql, &[&name]).await;
-        match deleted.map_err(StoreError::from_write) {
+        let in_use = || StoreError::InUse(format!("group `{name}` has users or is in tenants: remove them first"));
+        let client = self.writer(cluster).await?;
+        let has_members = "SELECT FROM user_groups g WHERE name = $1
+            AND (EXISTS (SELECT FROM user_group_members WHERE group_id = g.id)
+                OR EXISTS (SELECT FROM tenant_groups WHERE group_id = g.id))";
+        if client.read_opt(has_members, &[&name]).await?.is_some() {
+            return Err(in_use());
+        }
+        match client.write("DELETE FROM user_groups WHERE name = $1", &[&name]).await {
             Ok(0) => Err(StoreError::not_found("Group", name)),
             Ok(_) => Ok(()),
-            Err(StoreError::Conflict(_)) => Err(StoreError::InUse(format!(
-                "group `{name}` has users or is in tenants: remove them first"
-            ))),
+            Err(StoreError::Conflict(_)) => Err(in_use()),
             Err(other) => Err(other),
         }
     }

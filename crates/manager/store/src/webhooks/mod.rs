@@ -54,6 +54,16 @@ pub(crate) fn webhook_from_row(row: &tokio_postgres::Row) -> StoredWebhook {
 }
 
 impl Store {
+    /// Keeps other requests from changing the tenant's webhooks until the caller's request has ended.
+    pub async fn webhooks_lock(&self, target: &crate::WritableResource<WebhookName>) -> Result<(), StoreError> {
+        let lock = "SELECT FROM tenants WHERE name = $1 FOR NO KEY UPDATE";
+        self.writer(target)
+            .await?
+            .write(lock, &[target.tenant()])
+            .await
+            .map(drop)
+    }
+
     /// Creates a webhook or replaces its settings. The caller becomes its owner, and its pending deliveries are retried
     /// at once.
     ///

@@ -41,7 +41,7 @@ pub(super) async fn rolling(node: &NodeArgs, postgres_only: bool, workflow_timeo
             );
             running
         }
-        None => start_restart(&admin, options, &status).await?,
+        None => start_restart(&admin, conclave_status_api::plan_restart(options, &status)?).await?,
     };
     if status.nodes.len() > 1 && status.failure_tolerance == 0 {
         eprintln!("warning: the cluster cannot spare a node, so writes will pause during each restart");

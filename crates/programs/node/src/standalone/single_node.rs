@@ -110,7 +110,7 @@ impl ClusterView for SingleNode {
         None
     }
 
-    async fn start_rolling_restart(&self, _user: &str) -> Result<RollingRestart, ClusterError> {
+    async fn start_rolling_restart(&self, _node: Option<&str>, _user: &str) -> Result<RollingRestart, ClusterError> {
         Err(no_cluster())
     }
 
