@@ -86,7 +86,7 @@ async function main() {
     await pause(5000);
     const manager = Number(readFileSync(`${nodes[node].data_dir}/manager.lock`, 'utf8'));
     process.kill(manager, signal);
-    console.log(`page failover after ${signal} of its node (a standby): ${await timed(() => seen('Connected to'))} ms`);
+    console.log(`page failover after ${signal} of its node (a standby): ${await timed(() => shows('#notice', 'Connected to'))} ms`);
     if (signal === 'SIGSTOP') process.kill(manager, 'SIGCONT');
   }
   await browser.close();

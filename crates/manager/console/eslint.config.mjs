@@ -1,8 +1,7 @@
-// Lint rules that TypeScript does not cover, for the console's script and the browser test scripts.
+// Lint rules that TypeScript does not cover, for the console's scripts and the browser test scripts.
 export default [
   {
     files: ['web/*.js', '**/*.cjs'],
-    languageOptions: { sourceType: 'script' },
     rules: {
       curly: ['error', 'multi-line'], eqeqeq: 'error', 'no-eval': 'error', 'no-implied-eval': 'error', 'no-loss-of-precision': 'error',
       'no-new-func': 'error', 'no-self-compare': 'error', 'no-shadow': 'error', 'no-unused-vars': 'error',

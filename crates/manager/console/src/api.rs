@@ -6,7 +6,7 @@ use axum::Router;
 use axum::body::Body;
 use base64::Engine;
 use conclave_model::{ErrorBody, List};
-use conclave_store::{StoreError, Transient, request_transaction};
+use conclave_store::{StoreError, Transient, check_only, request_transaction};
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -159,6 +159,19 @@ impl Api {
         self.send::<serde::de::IgnoredAny>(request).await.map(drop)
     }
 
+    /// Runs only the checks of a request. The response is its refusal, or has the status 204.
+    pub(crate) async fn check(&self, (method, path, body): &ApiRequest) -> Result<axum::response::Response, ApiError> {
+        let body = if body.is_null() {
+            Body::empty()
+        } else {
+            body.to_string().into()
+        };
+        let mut request = self.request(method.clone(), &format!("/api/v3.1{path}"), JSON, body)?;
+        request.extensions_mut().insert(check_only::Requested);
+        let Ok(response) = self.rest.clone().oneshot(request).await;
+        Ok(response)
+    }
+
     /// Streams a file to the API.
     pub(crate) async fn upload(&self, method: Method, path: &str, file: Body) -> Result<(), ApiError> {
         self.call::<serde::de::IgnoredAny>(method, path, "application/octet-stream", file)
@@ -179,7 +192,7 @@ impl Api {
         body: Body,
     ) -> Result<T, ApiError> {
         // An administrator must be able to log in during maintenance, in order to end it.
-        let is_for_session = path.starts_with("/user?") || path.starts_with("/tenants?") || path == "/tokens";
+        let is_for_session = path.starts_with("/user?") || path.starts_with("/tenants?") || path.starts_with("/tokens");
         let mut request = self.request(method, &format!("/api/v3.1{path}"), content_type, body)?;
         if is_for_session {
             request

@@ -13,7 +13,7 @@ pub(crate) fn status_line(icon: StatusIcon, status: impl Render, details: impl R
     html! { p.say { (icon.decorative()) span { strong { (status) } " " span.dim { (details) } } } }
 }
 
-/// Renders the error of a form. The element always exists, so that a live update keeps the fields after it.
+/// Renders the error of a form. The element always exists, so that screen readers announce a new error.
 pub(crate) fn alert(error: Option<impl Render>) -> Markup {
     html! {
         div.alert role="alert" {
@@ -26,12 +26,19 @@ pub(crate) fn checkbox(name: &str, caption: &str, is_checked: bool) -> Markup {
     html! { label.tick { input type="checkbox" name=(name) value="true" checked[is_checked]; (caption) } }
 }
 
-/// Renders a field that makes the user type `name` before the form can be submitted.
-pub(crate) fn confirmation_field(name: &str) -> Markup {
+/// Returns a short text that identifies a longer one in an attribute.
+pub(crate) fn digest(text: &str) -> String {
+    blake3::hash(text.as_bytes()).to_hex()[..16].to_owned()
+}
+
+/// Renders a field that makes the user type `name` before the form can be submitted. The script empties it when the
+/// `subject` of the confirmation changes.
+pub(crate) fn confirmation_field(name: &str, subject: &str) -> Markup {
     html! {
         label.field {
             "Type " (name) " to confirm"
-            input name="confirmation" required autocomplete="off" pattern=(name.escape_unicode());
+            input id={"confirm-" (digest(subject))} name="confirmation" required autocomplete="off"
+                pattern=(name.escape_unicode());
         }
     }
 }
@@ -93,7 +100,7 @@ pub(crate) fn loss_confirmation(loss: Option<&str>, name: &str) -> Markup {
     html! { div.form #loss data-derived aria-live="polite" { @if let Some(loss) = loss {
         (status_line(StatusIcon::Warning, format!("This deletes {loss}."), "Deleted data cannot be restored."))
         input type="hidden" name="loss" value=(loss);
-        (confirmation_field(name))
+        (confirmation_field(name, loss))
     } } }
 }
 

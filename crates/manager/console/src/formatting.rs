@@ -1,6 +1,7 @@
 //! Formats numbers, times and errors for display.
 
 use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use maud::{Markup, html};
 
 /// Formats a count with its noun, such as `48 deployments`. The plural is formed by adding `s`.
@@ -74,6 +75,35 @@ pub(crate) fn render_time(at: Timestamp) -> Markup {
 pub(crate) fn parse_local_time(text: &str, offset_minutes: &str) -> Option<Timestamp> {
     let offset = jiff::tz::Offset::from_seconds(offset_minutes.parse::<i16>().map_or(0, i32::from) * 60).ok()?;
     offset.to_timestamp(text.parse().ok()?).ok()
+}
+
+const ENTERED_TIME: &str = "%Y-%m-%d %H:%M";
+
+pub(crate) fn zone_name(zone: &TimeZone) -> &str {
+    zone.iana_name().unwrap_or("UTC")
+}
+
+/// Formats a time as [`entered_time_in_utc`] reads it.
+pub(crate) fn format_entered_time(at: Timestamp, zone: &TimeZone) -> String {
+    zone.to_datetime(at).strftime(ENTERED_TIME).to_string()
+}
+
+/// Converts a time that the user has typed to the form that the API and `cfy` read. A relative time stays as it is.
+pub(crate) fn entered_time_in_utc(text: &str, zone: &TimeZone) -> Result<String, String> {
+    let text = text.trim();
+    if text.starts_with('+') {
+        return Ok(text.to_owned());
+    }
+    let invalid = |_| format!("{text:?} is not a time such as 2027-01-31 22:00 or +2h.");
+    let civil = jiff::civil::DateTime::strptime(ENTERED_TIME, text.replace('T', " ")).map_err(invalid)?;
+    let skipped = |_| {
+        format!(
+            "The clocks of {} skip or repeat {text}. Choose another time.",
+            zone_name(zone)
+        )
+    };
+    let at = zone.to_ambiguous_timestamp(civil).unambiguous().map_err(skipped)?;
+    Ok(format_entered_time(at, &TimeZone::UTC))
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
 //! The layout around every page: navigation, cluster health and the user menu.
 
-use conclave_status::{ClusterStatus, NodeStatus};
+use conclave_status::ClusterStatus;
 use maud::{Markup, html};
 
 use crate::api::ApiError;
 use crate::components::status_line;
+use crate::page_move::Departure;
 use crate::pages::menu_entries;
 use crate::permissions::Permissions;
 use crate::status_icons::{self, StatusIcon, node_status};
@@ -93,20 +94,10 @@ pub(crate) struct RenderedPage {
     pub(crate) title: String,
     /// The content of the `body` element.
     pub(crate) html: Markup,
-    /// The console origins of all cluster nodes.
-    pub(crate) nodes: Vec<String>,
+    pub(crate) departure: Option<Departure>,
     /// Whether the page shows the result of a form submission, which live updates must not replace.
     pub(crate) is_static: bool,
     pub(crate) is_active: bool,
-}
-
-/// Returns the origins of all nodes, including this one.
-pub(crate) fn nodes(cluster: Option<&ClusterStatus>) -> Vec<String> {
-    let origin = |node: &NodeStatus| match node.ports.rest {
-        443 => format!("https://{}", conclave_net::url_host(&node.address)),
-        port => format!("https://{}", conclave_net::host_port(&node.address, port)),
-    };
-    cluster.iter().flat_map(|cluster| &cluster.nodes).map(origin).collect()
 }
 
 pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage {
@@ -137,11 +128,6 @@ pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage
                     (render_node_icons(cluster))
                 }
             }
-            p.notice role="status" {
-                @if let Some(cluster) = cluster.filter(|_| visitor.is_failed_over) {
-                    "Connected to " (cluster.answered_by)
-                }
-            }
             button.quiet.wideonly type="button" popovertarget="go-to" { "Search " kbd { "Ctrl K" } }
             details.drop name="menu" {
                 summary.dim { (visitor.tenant) @if !username.is_empty() { " / " (username) } }
@@ -157,7 +143,7 @@ pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage
                     a href=(visitor.page_url("/api")) { "REST API" }
                     button type="button" popovertarget="keys" { "Keyboard shortcuts" }
                     button type="button" data-theme-switch { "Toggle theme" }
-                    form method="post" action="/console/logout" { button { "Log out" } }
+                    form method="post" action="/console/logout" data-once { button { "Log out" } }
                 }
             }
         }
@@ -166,13 +152,18 @@ pub(crate) async fn render_layout(visitor: &Visitor, page: Page) -> RenderedPage
             (page.main)
         }
         // The script fills these elements.
-        footer #ways data-own { p role="status" {} p.sr role="status" {} div {} }
+        footer #ways data-own {
+            p #age role="status" {}
+            p.sr #announced role="status" {}
+            p.notice #notice role="status" {}
+            div #unreachable {}
+        }
         (render_shortcut_popovers(visitor))
     };
     RenderedPage {
         title: page.title,
         html,
-        nodes: nodes(cluster),
+        departure: cluster.and_then(|cluster| Departure::new(visitor, cluster)),
         is_static: visitor.is_submission,
         is_active: page.is_active,
     }

@@ -1,7 +1,7 @@
 //! The web console: server-rendered pages that any node builds from REST API responses.
 //!
 //! A page calls the REST API with the credentials of the logged-in user. It therefore shows only the data that this
-//! user may see and offers only the actions that the API accepts. The console makes no authorization decisions. Open
+//! user may see, and the API's own checks say which actions are available. The console makes no authorization decisions. Open
 //! pages receive live updates: see [`live`].
 
 mod api;
@@ -9,12 +9,13 @@ mod assets;
 mod change_watcher;
 mod cluster_status;
 mod components;
-mod failover_token;
 mod form_data;
 mod formatting;
 mod layout;
 mod live;
 mod login;
+mod offer;
+mod page_move;
 mod pages;
 mod pending_login;
 mod permissions;
@@ -37,7 +38,7 @@ use tokio::sync::watch;
 
 use crate::change_watcher::ChangeWatcher;
 use crate::cluster_status::ClusterStatusCache;
-use crate::failover_token::FailoverTokens;
+use crate::page_move::Passes;
 use crate::pending_login::PendingLoginCookies;
 use crate::render_budget::RenderBudget;
 
@@ -67,7 +68,7 @@ pub struct ConsoleOptions {
     /// The database, which is polled for changes.
     pub store: Store,
     /// A secret that all nodes of the cluster share.
-    /// The keys for failover tokens and pending logins are derived from it.
+    /// The keys for passes and pending logins are derived from it.
     pub secret: Credential,
 }
 
@@ -76,7 +77,7 @@ struct Console {
     rest: Router,
     cluster: ClusterStatusCache,
     changes: ChangeWatcher,
-    failover_tokens: FailoverTokens,
+    passes: Passes,
     oidc: Oidc,
     pending_logins: PendingLoginCookies,
     budget: RenderBudget,
@@ -106,13 +107,13 @@ pub fn start(options: ConsoleOptions, tasks: &Tasks) -> Result<Router, NetError>
         write_availability: options.write_availability,
         oidc: options.oidc,
         pending_logins: PendingLoginCookies(EncryptionKey::from_bytes(&login_key)?),
-        failover_tokens: FailoverTokens(EncryptionKey::from_bytes(&key)?),
+        passes: Passes(EncryptionKey::from_bytes(&key)?),
     };
     let redirect_home = || get(|| async { Redirect::to(visitor::HOME) });
     let router = Router::new()
         .route("/", redirect_home())
         .route("/stage", redirect_home())
-        .route("/console/ready", get(live::ready))
+        .merge(page_move::routes())
         .merge(assets::routes())
         .merge(runbook::routes())
         .merge(login::routes())

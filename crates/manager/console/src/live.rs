@@ -15,20 +15,17 @@ use bytes::Bytes;
 use conclave_runtime::clock;
 use futures::future::BoxFuture;
 use futures::{FutureExt, stream};
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderName, StatusCode, header};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use tokio::time::Instant;
 
 use crate::api::ApiError;
-use crate::failover_token::FAILOVER_TOKEN_HEADER;
-use crate::layout::{self, Page, RenderedPage, nodes, render_layout};
+use crate::layout::{self, Page, RenderedPage, render_layout};
 use crate::visitor::{Visitor, login_url};
 use crate::{WriteAvailability, assets};
 
 /// Request header with the version of the body that the script currently shows.
 const VERSION_HEADER: HeaderName = HeaderName::from_static("conclave-shown");
-/// Response header with the origins of all nodes.
-pub(crate) const NODES_HEADER: HeaderName = HeaderName::from_static("conclave-nodes");
 /// The version of a page that shows the result of a form submission. Such a page is never updated.
 const STATIC_VERSION: &str = "still";
 /// Suffix of the version of a page that shows work in progress.
@@ -36,13 +33,12 @@ const ACTIVE_SUFFIX: &str = "+";
 const HEARTBEAT_INTERVAL_MS: u64 = 500;
 /// Interval for re-rendering content that changes with time alone, such as "3 min ago".
 const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
-/// Maximum duration of one long poll. The failover token in its response is valid for longer.
+/// Maximum duration of one long poll.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Content Security Policy. It allows only the console's own scripts and styles, forbids framing, and permits a single
 /// Trusted Types policy.
-const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; form-action 'self'; \
-                   base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
-                   trusted-types conclave; connect-src 'self'";
+const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; base-uri 'none'; \
+                   frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types conclave";
 
 /// A function that renders a page.
 pub(crate) type Render = fn(Arc<Visitor>) -> BoxFuture<'static, Result<Page, ApiError>>;
@@ -76,19 +72,12 @@ pub(crate) async fn serve_page(visitor: Arc<Visitor>, headers: HeaderMap, render
         .get(VERSION_HEADER)
         .and_then(|current_version| current_version.to_str().ok())
     {
-        return long_poll(visitor, current_version.to_owned(), render).await;
+        return long_poll(visitor, current_version.to_owned(), render);
     }
     match render(Arc::clone(&visitor)).await {
         Ok(page) => page_response(&visitor, StatusCode::OK, page).await,
         Err(error) => error_response(&visitor, &error).await,
     }
-}
-
-/// Handles the reachability probe of a page that another node served. Also warms the cluster status cache, which that
-/// page needs immediately after a failover.
-pub(crate) async fn ready(console: axum::extract::State<crate::Console>) -> StatusCode {
-    console.cluster.status_or_stale().await;
-    StatusCode::NO_CONTENT
 }
 
 /// Responds with an error page, or redirects to the login page if the session is invalid.
@@ -109,18 +98,24 @@ pub(crate) async fn page_response(visitor: &Visitor, status: StatusCode, page: P
 }
 
 /// Builds a response with a complete HTML document.
-pub(crate) fn document_response(status: StatusCode, rendered: RenderedPage) -> Response {
-    let policy = format!("{CSP} {}", rendered.nodes.join(" "));
+pub(crate) fn document_response(status: StatusCode, mut rendered: RenderedPage) -> Response {
+    let departure = rendered.departure.take();
+    let departure = departure.as_ref();
+    let others = departure.map_or("", |departure| &departure.others);
+    let policy = format!("{CSP}; connect-src 'self' {others}; form-action 'self' {others}");
     let document = html! {
         (DOCTYPE)
-        html lang="en" {
+        html lang="en" data-home=[departure.map(|departure| &departure.home)] data-others=(others)
+            data-pass=[departure.map(|departure| &departure.pass)]
+        {
             head {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width";
                 title { (rendered.title) " · Conclave" }
                 link rel="icon" href=(assets::url("icon.svg"));
                 link rel="stylesheet" href=(assets::url("style.css"));
-                script src=(assets::url("console.js")) defer {}
+                script type="module" src=(assets::url("console.js")) {}
+                @for url in assets::script_urls() { link rel="modulepreload" href=(url); }
             }
             (Content::new(rendered).body())
         }
@@ -133,24 +128,11 @@ const PAGE_HEADERS: [(HeaderName, &str); 4] = [
     (header::CONTENT_TYPE, "text/html; charset=utf-8"),
     (header::CACHE_CONTROL, "no-store"),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    (header::REFERRER_POLICY, "same-origin"),
+    // With a stricter policy, the browser would not tell another node where a page comes from.
+    (header::REFERRER_POLICY, "strict-origin"),
 ];
 
-async fn long_poll(visitor: Arc<Visitor>, current_version: String, render: Render) -> Response {
-    // The script needs these headers to fail over when this node goes down.
-    let failover_token = visitor
-        .console
-        .failover_tokens
-        .issue(&visitor.api.credentials.1, clock::now());
-    let nodes = nodes(visitor.console.cluster.status_or_stale().await.as_deref()).join(" ");
-    let failover_headers = [
-        (FAILOVER_TOKEN_HEADER, failover_token),
-        (NODES_HEADER, HeaderValue::try_from(nodes).ok()),
-    ];
-    let failover_headers = failover_headers
-        .into_iter()
-        .filter_map(|(name, value)| Some((name, value?)));
-    let failover_headers: HeaderMap = failover_headers.collect();
+fn long_poll(visitor: Arc<Visitor>, current_version: String, render: Render) -> Response {
     let stop = visitor.console.changes.stop.clone();
     let availability = visitor.console.write_availability.clone();
     let next_body = async move {
@@ -178,13 +160,7 @@ async fn long_poll(visitor: Arc<Visitor>, current_version: String, render: Rende
     });
     // nginx would otherwise hold back the heartbeats.
     let unbuffered = [("x-accel-buffering", "no")];
-    (
-        failover_headers,
-        PAGE_HEADERS,
-        unbuffered,
-        Body::from_stream(heartbeats),
-    )
-        .into_response()
+    (PAGE_HEADERS, unbuffered, Body::from_stream(heartbeats)).into_response()
 }
 
 /// Returns the time until the next heartbeat. All pages share the same ticks, because a wakeup costs more than sending

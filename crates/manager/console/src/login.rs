@@ -85,7 +85,7 @@ pub(crate) fn page(html: Markup) -> RenderedPage {
     RenderedPage {
         title: "Log in".to_owned(),
         html,
-        nodes: Vec::new(),
+        departure: None,
         is_static: false,
         is_active: false,
     }
@@ -175,8 +175,12 @@ async fn log_out(
             tenant: None,
             forwarded_for: forwarded_for(&headers),
         };
-        if let Err(error) = api.execute((Method::DELETE, format!("/tokens/{id}"), json!({}))).await {
-            tracing::info!(%error, "failed to delete the session token on logout; it stays valid until it expires");
+        let has_ended = |status| [StatusCode::UNAUTHORIZED, StatusCode::NOT_FOUND].contains(&status);
+        if let Err(error) = api.execute((Method::DELETE, format!("/tokens/{id}"), json!({}))).await
+            && !has_ended(error.status)
+        {
+            let message = format!("You are still logged in, because your session could not be ended: {error}");
+            return (error.status, message).into_response();
         }
     }
     (

@@ -94,8 +94,15 @@ impl StatusIcon {
 }
 
 pub(crate) fn execution_status(execution: &Execution) -> (StatusIcon, &'static str) {
-    use ExecutionStatus::*;
     match execution.status {
+        ExecutionStatus::Started if execution.retry.is_some() => (StatusIcon::Retrying, "Retrying"),
+        status => plain_execution_status(status),
+    }
+}
+
+pub(crate) fn plain_execution_status(status: ExecutionStatus) -> (StatusIcon, &'static str) {
+    use ExecutionStatus::*;
+    match status {
         Terminated => (StatusIcon::Succeeded, "Succeeded"),
         Failed => (StatusIcon::Failed, "Failed"),
         Cancelled => (StatusIcon::Stopped, "Cancelled"),
@@ -103,7 +110,6 @@ pub(crate) fn execution_status(execution: &Execution) -> (StatusIcon, &'static s
         Queued => (StatusIcon::Waiting, "Queued"),
         Scheduled => (StatusIcon::Waiting, "Scheduled"),
         Pending => (StatusIcon::Waiting, "Pending"),
-        Started if execution.retry.is_some() => (StatusIcon::Retrying, "Retrying"),
         Started => (StatusIcon::InProgress, "Running"),
     }
 }

@@ -2,8 +2,6 @@
 //!
 //! A string is printed as it is, unless it would then be read as something else. In that case it gets JSON's quotes.
 
-use std::collections::HashSet;
-
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::functions::call;
 use serde_json::Value;
@@ -11,8 +9,6 @@ use serde_json::Value;
 /// Maximum length of JSON that is shown on one line.
 const MAX_INLINE_JSON_LEN: usize = 72;
 const MAX_YAML_GROWTH: usize = 200;
-/// The keys of the objects that stand for the values of YAML which JSON lacks.
-const TAGS: [&str; 4] = ["$date", "$datetime", "$float", "$int"];
 
 /// Decides what text without quotes means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +58,7 @@ impl Syntax {
             (Self::Untyped, Ok(Value::Number(number))) if number.to_string() != trimmed => Err(format!(
                 "This would be stored as the number {number}. Enter that number, or put the text in double quotes."
             )),
-            (Self::Untyped, Ok(value)) => Ok(value),
+            (Self::Untyped, Ok(_)) => parse_structured(trimmed),
             (Self::Untyped, Err(_)) if trimmed.starts_with(['[', '{']) => {
                 parse_structured(trimmed).map_err(|error| format!("{error}. To store text, put it in double quotes."))
             }
@@ -81,37 +77,38 @@ fn parse_call(text: &str) -> Option<Value> {
     value.ok().filter(is_call)
 }
 
-/// Parses YAML or JSON, unless that changes the spelling of a value: YAML reads `010` as 8, and `no` as `false`.
-fn parse_structured(input: &str) -> Result<Value, String> {
-    let value = parse_json_or_yaml(input)?;
-    let lowercase = input.to_lowercase();
-    let words = lowercase.split(|character: char| character.is_whitespace() || ",:[]{}\"".contains(character));
-    match find_respelled(&value, &words.collect()) {
-        Some(stored) => Err(format!(
-            "A part of this would be stored as {stored}. Enter it in that way, or put that part in double quotes"
-        )),
-        None => Ok(value),
-    }
+/// Returns the parts of valid JSON that are outside its strings, without white space.
+fn json_skeleton(text: &str) -> Vec<String> {
+    let unescaped = text.replace(r"\\", "").replace(r#"\""#, "");
+    let outside = unescaped.split('"').step_by(2).collect::<Vec<_>>().join("\"");
+    let parts = outside.split_inclusive([',', ':', '[', ']', '{', '}']);
+    parts.map(|part| part.replace(char::is_whitespace, "")).collect()
 }
 
-/// Returns a number, boolean or date whose spelling is not among the words that the user has entered.
-fn find_respelled<'v>(value: &'v Value, words: &HashSet<&str>) -> Option<&'v Value> {
-    match value {
-        Value::Number(_) | Value::Bool(_) => (!words.contains(value.to_string().as_str())).then_some(value),
-        Value::Object(fields) if TAGS.iter().any(|tag| fields.contains_key(*tag) && !words.contains(tag)) => {
-            Some(value)
+/// Rejects JSON that has a duplicate key, or a number that would be stored with another spelling.
+fn check_json(input: &str, value: &Value) -> Result<(), String> {
+    let entered = json_skeleton(input.trim());
+    let stored = json_skeleton(&value.to_string());
+    if entered.len() != stored.len() {
+        return Err("A key occurs twice".to_owned());
+    }
+    match entered.iter().zip(&stored).find(|(entered, stored)| entered != stored) {
+        Some(pair) => {
+            let [entered, stored] = [pair.0, pair.1].map(|part| part.trim_end_matches([',', ']', '}']));
+            Err(format!(
+                "{entered} would be stored as {stored}. Enter it in that way, or put it in double quotes"
+            ))
         }
-        Value::Object(fields) => fields.values().find_map(|field| find_respelled(field, words)),
-        Value::Array(items) => items.iter().find_map(|item| find_respelled(item, words)),
-        Value::Null | Value::String(_) => None,
+        None => Ok(()),
     }
 }
 
-fn parse_json_or_yaml(input: &str) -> Result<Value, String> {
+/// Parses YAML or JSON, unless that changes the spelling of a key or a value: YAML reads `010` as 8, and `no` as `false`.
+fn parse_structured(input: &str) -> Result<Value, String> {
     if let Ok(value) = serde_json::from_str(input) {
-        return Ok(value);
+        return check_json(input, &value).map(|()| value);
     }
-    let node = conclave_yaml::parse(input, &conclave_yaml::Limits::default());
+    let node = conclave_yaml::parse_exact(input, &conclave_yaml::Limits::default());
     let node = node.map_err(|error| format!("Line {}: {}", error.position.line, error.message))?;
     let value = PlanValue::from(&node);
     // An alias repeats a value. A form can have many fields, so each may grow only in proportion to its text.
@@ -145,6 +142,26 @@ mod tests {
             assert!(error.contains("would be stored as"), "{item}: {error}");
             assert_eq!(Syntax::Structured.parse(&format!("[\"{item}\"]")), Ok(json!([item])));
         }
+        for text in [
+            "no: Norway",
+            "{3.10: new, 3.1: old}",
+            "{country: NO, vat: false}",
+            "{python: 3.10, ratio: 3.1}",
+            r#"{"python": 3.10, "ratio": 3.1}"#,
+            r#"{"a": 1, "a": 2}"#,
+            "{a: 1, a: 2}",
+            "{1: a, '1': b}",
+            "~: a",
+            "[&x 010, 8]",
+            "[1e3]",
+        ] {
+            assert!(Syntax::Structured.parse(text).is_err(), "{text}");
+        }
+        let json = r#"{"a\"1.10": ["\u00e9", 1.5], "80": {}}"#;
+        assert_eq!(
+            Syntax::Structured.parse(json),
+            Ok(json!({"a\"1.10": ["é", 1.5], "80": {}}))
+        );
         let accepted = Syntax::Structured.parse("a: [10, -1.5, True, null]\nb: {c: 0}");
         assert_eq!(accepted, Ok(json!({"a": [10, -1.5, true, null], "b": {"c": 0}})));
     }

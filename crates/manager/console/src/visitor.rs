@@ -6,20 +6,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::extract::{FromRequestParts, OriginalUri, RawPathParams};
 use axum::response::{Html, IntoResponse, Redirect, Response};
-use conclave_runtime::clock;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use jiff::tz::TimeZone;
 use tokio::sync::OnceCell;
 
 use crate::Console;
 use crate::api::{Api, ApiError, encode, forwarded_for};
-use crate::failover_token::FAILOVER_TOKEN_HEADER;
 use crate::permissions::Permissions;
 
 /// The console's root path.
 pub(crate) const HOME: &str = "/console";
 /// Name of the session cookie, which holds an API token.
 pub(crate) const COOKIE: &str = "conclave_session";
+/// Name of the cookie in which the script reports the browser's time zone.
+const ZONE_COOKIE: &str = "conclave_zone";
+const TYPED_PARAMETERS: [&str; 5] = ["search", "label", "site_name", "blueprint_id", "workflow"];
 /// Header that passes the token to the API.
 pub(crate) const TOKEN: HeaderName = HeaderName::from_static("authentication-token");
 
@@ -35,8 +37,8 @@ pub(crate) struct Visitor {
     pub(crate) query: Vec<(String, String)>,
     /// The request's path and query.
     pub(crate) url: String,
-    /// Whether the page was opened on another node and has failed over to this one.
-    pub(crate) is_failed_over: bool,
+    /// The browser's time zone, or UTC if this node does not know it.
+    pub(crate) zone: TimeZone,
     /// Whether the request changes state, as opposed to only reading a page.
     pub(crate) is_submission: bool,
     permissions: OnceCell<Permissions>,
@@ -121,11 +123,15 @@ pub(crate) fn login_url(return_to: &str) -> String {
 
 /// Returns the value of the session cookie.
 pub(crate) fn session(headers: &HeaderMap) -> Option<&str> {
+    cookie(headers, COOKIE)
+}
+
+fn cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     let cookies = headers.get_all(header::COOKIE).into_iter();
     let mut cookies = cookies
         .filter_map(|line| line.to_str().ok())
         .flat_map(|line| line.split(';'));
-    cookies.find_map(|cookie| cookie.trim().strip_prefix(COOKIE)?.strip_prefix('='))
+    cookies.find_map(|cookie| cookie.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
 /// Returns whether a state-changing request comes from the console's own origin. This CSRF check covers browsers that
@@ -150,17 +156,10 @@ impl FromRequestParts<Console> for Arc<Visitor> {
             .cloned()
             .unwrap_or(OriginalUri(parts.uri.clone()));
         let url = uri.path_and_query().map_or(HOME, |url| url.as_str()).to_owned();
-        // A failover token needs no CSRF check, because only a console page can have obtained it.
-        let failover_session = parts
-            .headers
-            .get(FAILOVER_TOKEN_HEADER)
-            .and_then(|failover_session| console.failover_tokens.verify(failover_session, clock::now()));
-        let is_failed_over = failover_session.is_some();
-        if !parts.method.is_safe() && !is_failed_over && !is_same_origin(&parts.headers) {
+        if !parts.method.is_safe() && !is_same_origin(&parts.headers) {
             return Err((StatusCode::FORBIDDEN, "cross-site request rejected").into_response());
         }
-        let cookie_session = || session(&parts.headers).and_then(|token| HeaderValue::from_str(token).ok());
-        let Some(token) = failover_session.or_else(cookie_session) else {
+        let Some(token) = session(&parts.headers).and_then(|token| HeaderValue::from_str(token).ok()) else {
             let is_cross_site = parts
                 .headers
                 .get("sec-fetch-site")
@@ -183,11 +182,20 @@ impl FromRequestParts<Console> for Arc<Visitor> {
         };
         let tenant = path_param("tenant");
         let query = parts.uri.query().unwrap_or_default();
+        let mut query: Vec<(String, String)> = serde_urlencoded::from_str(query).unwrap_or_default();
+        // A pasted search term or filter often has a space at its end.
+        for (_, value) in query
+            .iter_mut()
+            .filter(|(name, _)| TYPED_PARAMETERS.contains(&name.as_str()))
+        {
+            *value = value.trim().to_owned();
+        }
+        let zone = cookie(&parts.headers, ZONE_COOKIE).and_then(|name| TimeZone::get(name).ok());
         let visitor = Self::new(Visitor {
             console: console.clone(),
             tenant: tenant.clone().unwrap_or_default(),
             id: path_param("id").unwrap_or_default(),
-            query: serde_urlencoded::from_str(query).unwrap_or_default(),
+            query,
             api: Api {
                 rest: console.rest.clone(),
                 client_addr,
@@ -196,7 +204,7 @@ impl FromRequestParts<Console> for Arc<Visitor> {
                 forwarded_for: forwarded_for(&parts.headers),
             },
             url,
-            is_failed_over,
+            zone: zone.unwrap_or(TimeZone::UTC),
             is_submission: !parts.method.is_safe(),
             permissions: OnceCell::new(),
             is_rejected: AtomicBool::new(false),

@@ -11,6 +11,7 @@ use super::commands::render_commands;
 use crate::api::{ApiError, ApiRequest, encode, resource_path};
 use crate::form_data::FormData;
 use crate::live::error_response;
+use crate::offer::Offer;
 use crate::visitor::Visitor;
 
 /// Redirects to `url` if there is one, and shows an error page otherwise.
@@ -25,34 +26,16 @@ pub(super) async fn response_or_error(visitor: &Visitor, response: Result<Respon
     }
 }
 
-/// Renders a button for a destructive action. Its dialog shows `warning`, requires the user to type `name`, and posts
-/// to the current page.
-pub(super) fn confirm_button(
-    visitor: &Visitor,
-    caption: &str,
-    target: &str,
-    name: &str,
-    warning: &str,
-    request: ApiRequest,
-) -> Markup {
-    let confirmation = Confirmation {
-        caption,
-        target,
-        name,
-        warning,
-        request,
-    };
-    html! { (confirmation.button()) (confirmation.dialog(visitor)) }
-}
-
-/// A destructive action. Its dialog says what is lost, and makes the user type `name`.
+/// A destructive action. Its dialog says what is lost, makes the user type `name`, and posts to the current page.
 pub(super) struct Confirmation<'a> {
-    caption: &'a str,
+    pub(super) caption: &'a str,
     /// The value of the field `of`.
-    target: &'a str,
-    name: &'a str,
-    warning: &'a str,
-    request: ApiRequest,
+    pub(super) target: &'a str,
+    pub(super) name: &'a str,
+    pub(super) warning: &'a str,
+    /// The verb of the message that reports its success, such as "Deleted".
+    pub(super) done: &'a str,
+    pub(super) offer: &'a Offer,
 }
 
 impl Confirmation<'_> {
@@ -60,31 +43,43 @@ impl Confirmation<'_> {
         format!("sure-{}-{}", encode(self.caption), encode(self.target))
     }
 
+    pub(super) fn render(&self, visitor: &Visitor) -> Markup {
+        html! { (self.button()) (self.dialog(visitor)) }
+    }
+
     pub(super) fn button(&self) -> Markup {
-        html! { button.danger type="button" popovertarget=(self.id()) { (self.caption) } }
+        let opener = || html! { button.danger type="button" popovertarget=(self.id()) { (self.caption) } };
+        self.offer.render(self.caption, opener)
     }
 
     /// The dialog must not be inside a menu, which closes.
     pub(super) fn dialog(&self, visitor: &Visitor) -> Markup {
         let Self { caption, name, .. } = self;
-        html! { form.sure id=(self.id()) popover method="post" {
+        html! { @if self.offer.is_available() { form.sure id=(self.id()) popover method="post" {
             h2 { (caption) " " (name) "?" }
             p { (self.warning) }
             input type="hidden" name="of" value=(self.target);
             label.field {
                 "Type " (name) " to confirm"
-                input required autofocus autocomplete="off" pattern=(name.escape_unicode());
+                input name="confirmation" required autofocus autocomplete="off" pattern=(name.escape_unicode());
             }
             div.row {
-                button.main.danger name="action" value=(caption) { (caption) }
+                button.main.danger name="action" value=(caption) data-result=(result_message(self.done, name)) {
+                    (caption)
+                }
                 button type="button" popovertarget=(self.id()) popovertargetaction="hide" { "Cancel" }
             }
-            (render_commands(visitor, std::slice::from_ref(&self.request)))
-        } }
+            (render_commands(visitor, std::slice::from_ref(&self.offer.request)))
+        } } }
     }
 }
 
-fn delete_request(visitor: &Visitor, kind: &str, is_forced: bool) -> ApiRequest {
+/// Returns the message that the script shows when an action has succeeded.
+pub(super) fn result_message(done: &str, name: &str) -> String {
+    format!("{done} {name}.")
+}
+
+pub(super) fn delete_request(visitor: &Visitor, kind: &str, is_forced: bool) -> ApiRequest {
     (
         Method::DELETE,
         resource_path(kind, &visitor.id) + if is_forced { "?force=true" } else { "" },
@@ -92,28 +87,15 @@ fn delete_request(visitor: &Visitor, kind: &str, is_forced: bool) -> ApiRequest 
     )
 }
 
-/// Renders the button for [`delete`].
-pub(super) fn delete_button(visitor: &Visitor, kind: &str, warning: &str) -> Markup {
-    confirm_button(
-        visitor,
-        "Delete",
-        "",
-        &visitor.id,
-        warning,
-        delete_request(visitor, kind, false),
-    )
-}
-
-/// Returns the action that deletes a deployment without uninstalling it.
-pub(super) fn force_delete<'a>(visitor: &'a Visitor, warning: &'a str) -> Confirmation<'a> {
-    let request = delete_request(visitor, "deployments", true);
-    let caption = "Force delete";
+/// Returns the action for [`delete`].
+pub(super) fn deletion<'a>(visitor: &'a Visitor, warning: &'a str, offer: &'a Offer) -> Confirmation<'a> {
     Confirmation {
-        caption,
-        target: "force",
+        caption: "Delete",
+        target: "",
         name: &visitor.id,
         warning,
-        request,
+        done: "Deleted",
+        offer,
     }
 }
 

@@ -10,14 +10,15 @@ use conclave_model::{Blueprint, HealthReport};
 use maud::{Markup, html};
 use serde_json::Value;
 
-use super::actions::delete_button;
+use super::actions::{delete_request, deletion};
 use super::blueprint_files::{file_names, read_file};
 use super::deployments::render_links;
 use super::topology::render_topology;
-use crate::api::{ApiError, encode};
-use crate::components::status_line;
-use crate::formatting::{capitalize, pluralize, render_time};
+use crate::api::{ApiError, encode, total};
+use crate::components::{render_value, status_line};
+use crate::formatting::{capitalize, format_number, pluralize, render_time};
 use crate::layout::{Page, Tab};
+use crate::offer::Offer;
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
@@ -26,16 +27,17 @@ pub(super) const MAX_DRAWN_NODES: usize = 300;
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let deployments_query = [("blueprint_id", visitor.id.as_str()), ("_size", "100")];
-    let (blueprint, deployments, secrets, permissions) = tokio::join!(
+    let (blueprint, deployments, secrets, permissions, removal) = tokio::join!(
         visitor.resource::<Blueprint>("blueprints"),
         visitor
             .api
             .get::<HealthReport>("/deployment-health", &deployments_query),
         visitor.api.names("/secrets", "key"),
         visitor.permissions(),
+        Offer::check(&visitor, delete_request(&visitor, "blueprints", false)),
     );
     let mut blueprint = blueprint?;
-    let deployments = deployments?.page.items;
+    let deployments = deployments?.page;
     let permissions = permissions?;
     let declared = blueprint.plan.take().unwrap_or_default();
     let url = visitor.resource_url("blueprints", &visitor.id);
@@ -71,9 +73,8 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 @if is_usable && permissions.allows(Permission::BlueprintDownload) {
                     a.button href={(url) "/archive"} download { "Download" }
                 }
-                @if permissions.allows(Permission::BlueprintDelete) && deployments.is_empty() {
-                    (delete_button(&visitor, "blueprints", "The blueprint and its files will be permanently deleted."))
-                }
+                @let warning = "The blueprint and its files will be permanently deleted.";
+                (deletion(&visitor, warning, &removal).render(&visitor))
             }
         }
         @if is_usable {
@@ -112,11 +113,15 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 section aria-labelledby="inputs" { h2 #inputs { "Inputs" } (render_inputs(&declared.inputs)) }
                 section aria-labelledby="made" {
                     h2 #made { "Deployments" }
-                    @if deployments.is_empty() {
+                    @if deployments.items.is_empty() {
                         p.dim { "No deployments yet." }
                     } @else {
-                        (render_links(&visitor, &deployments))
+                        (render_links(&visitor, &deployments.items))
                     }
+                    @if total(&deployments) > deployments.items.len() { p.dim.foot {
+                        "Showing " (deployments.items.len()) " of " (format_number(total(&deployments))) ". "
+                        a href={(visitor.page_url("/deployments?blueprint_id=")) (encode(&visitor.id))} { "View all" }
+                    } }
                 }
             }
         } }
@@ -171,8 +176,7 @@ fn render_inputs(declared: &Declarations) -> Markup {
                 dd {
                     @match schema.default_or_null() {
                         Value::Null => span.dim { @if schema.is_optional() { "optional" } @else { "required" } },
-                        Value::String(text) => (text),
-                        other => code { (other) },
+                        value => (render_value(value)),
                     }
                     @let description = &schema.description;
                     @if !description.is_empty() { p.dim.small { (description) } }

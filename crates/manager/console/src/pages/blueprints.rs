@@ -45,7 +45,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                     @let url = visitor.resource_url("blueprints", &blueprint.id);
                     @let is_usable = blueprint.state == BlueprintState::Uploaded;
                     @let icon = if is_usable { StatusIcon::Succeeded } else { StatusIcon::Failed };
-                    tr {
+                    tr data-key={(blueprint.owner.tenant_name) "/" (blueprint.id)} {
                         td.nowrap { a href=(url) { (blueprint.id) } }
                         td { (icon.with_label(&capitalize(blueprint.state.as_str()))) }
                         td { (blueprint.error.as_deref().or(blueprint.description.as_deref()).unwrap_or_default()) }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use axum::response::Response;
+use axum::response::{IntoResponse, Redirect, Response};
 use conclave_model::stored::{self, Declarations};
 use conclave_model::{ExecutionGroup, HealthReport, Workflow};
 use futures::{StreamExt, stream};
@@ -11,20 +11,19 @@ use http::{Method, StatusCode};
 use maud::html;
 use serde_json::json;
 
-use super::actions::redirect_or_error;
+use super::actions::response_or_error;
 use super::commands::{is_derivation, render_form_commands};
 use super::deployments;
 use super::loss;
 use crate::api::{ApiError, ApiRequest, total};
-use crate::components::{confirmation_field, is_confirmed, loss_confirmation};
+use crate::components::{alert, confirmation_field, is_confirmed, loss_confirmation};
 use crate::form_data::FormData;
 use crate::formatting::pluralize;
 use crate::layout::{Page, Tab};
-use crate::live::{error_response, page_response};
+use crate::live::page_response;
 use crate::visitor::Visitor;
 
-/// Prefix of the field names that hold deployment IDs. The ID is in the name because a live update replaces field names
-/// but preserves field values.
+/// Prefix of the field names that hold deployment IDs.
 pub(super) const SELECTION_PREFIX: &str = "on.";
 const CONCURRENT_PREVIEWS: usize = 4;
 
@@ -95,12 +94,17 @@ async fn describe_loss(visitor: &Visitor, workflow: &str, deployments: &[&str]) 
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
-    Ok(render(&visitor, selection(&visitor.query), "").await?.0)
+    Ok(render(&visitor, selection(&visitor.query), "", None).await?.0)
 }
 
 /// Returns the form with this workflow selected, and what the workflow deletes.
-async fn render(visitor: &Visitor, selected: Vec<&str>, workflow: &str) -> Result<(Page, Option<String>), ApiError> {
-    if selected.is_empty() && visitor.param("all").is_empty() {
+async fn render(
+    visitor: &Visitor,
+    selected: Vec<&str>,
+    workflow: &str,
+    error: Option<&str>,
+) -> Result<(Page, Option<String>), ApiError> {
+    if selected.is_empty() && (visitor.param("all").is_empty() || visitor.is_submission) {
         let main = html! {
             (visitor.breadcrumbs("deployments", None))
             div.head {
@@ -109,12 +113,12 @@ async fn render(visitor: &Visitor, selected: Vec<&str>, workflow: &str) -> Resul
         };
         return Ok((Page::new("Run workflow", Tab::Deployments, main), None));
     }
-    let mut query = deployments::list_query(visitor);
-    query.extend([
-        ("_search", visitor.param("search")),
-        ("tenant_name", &visitor.tenant),
-        ("_size", "500"),
-    ]);
+    let mut query = vec![("tenant_name", visitor.tenant.as_str()), ("_size", "500")];
+    // A form names the deployments that the user saw, also if they no longer match the filters.
+    if selected.is_empty() {
+        query.extend(deployments::list_query(visitor));
+        query.push(("_search", visitor.param("search")));
+    }
     query.extend(selected.iter().map(|id| ("id", *id)));
     let list = visitor
         .api
@@ -149,35 +153,35 @@ async fn render(visitor: &Visitor, selected: Vec<&str>, workflow: &str) -> Resul
     let current_request = (!workflow.is_empty()).then(|| request(workflow, &ids));
     let main = html! {
         (visitor.breadcrumbs("deployments", None))
-        div.head { div {
-            h1 { "Run workflow on " (pluralize(found.len(), "deployment")) }
-            p.dim {
-                "They have " (pluralize(instances, "instance"))
-                ". The workflow runs with its default parameters, on 5 deployments at a time."
-                @if total(&list) > found.len() {
-                    " Only the first matches are included. Filter the list to select the others."
-                }
-            }
-        } }
-        div.stack {
-            (deployments::render_links(visitor, found))
-            form.form method="post" {
-                div.field {
-                    label for="workflow" { "Workflow" }
-                    select #workflow name="workflow" required {
-                        option value="" { "Select a workflow" }
-                        @for name in workflows { option selected[name == workflow] { (name) } }
+        // Everything that describes the selection is inside the form, which a live update leaves alone.
+        form.form method="post" data-derives="derive" {
+            div.head { div {
+                h1 { "Run workflow on " (pluralize(found.len(), "deployment")) }
+                p.dim {
+                    "They have " (pluralize(instances, "instance"))
+                    ". The workflow runs with its default parameters, on 5 deployments at a time."
+                    @if total(&list) > found.len() {
+                        " Only the first matches are included. Filter the list to select the others."
                     }
                 }
-                (loss_confirmation(loss.as_deref(), &count))
-                div #count data-derived { @if loss.is_none() { (confirmation_field(&count)) } }
-                div.row {
-                    button.main { "Run on " (pluralize(found.len(), "deployment")) }
-                    a.button href=(visitor.page_url("/deployments")) { "Cancel" }
+            } }
+            (alert(error))
+            (deployments::render_links(visitor, found))
+            div.field {
+                label for="workflow" { "Workflow" }
+                select #workflow name="workflow" required {
+                    option value="" { "Select a workflow" }
+                    @for name in workflows { option value=(name) selected[name == workflow] { (name) } }
                 }
-                (render_form_commands(visitor, current_request.as_slice()))
-                @for health in found { input type="hidden" name={(SELECTION_PREFIX) (health.deployment.id)}; }
             }
+            (loss_confirmation(loss.as_deref(), &count))
+            div #count data-derived { @if loss.is_none() { (confirmation_field(&count, &count)) } }
+            div.row {
+                button.main { "Run on " (pluralize(found.len(), "deployment")) }
+                a.button href=(visitor.page_url("/deployments")) { "Cancel" }
+            }
+            (render_form_commands(visitor, current_request.as_slice()))
+            @for health in found { input type="hidden" name={(SELECTION_PREFIX) (health.deployment.id)}; }
         }
     };
     Ok((Page::new("Run workflow", Tab::Deployments, main), loss))
@@ -185,21 +189,29 @@ async fn render(visitor: &Visitor, selected: Vec<&str>, workflow: &str) -> Resul
 
 /// Starts the workflow on the deployments that the page listed, and redirects to their executions.
 pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
-    let (page, loss) = match render(&visitor, selection(&fields.0), fields.get("workflow")).await {
-        Ok(rendered) => rendered,
-        Err(error) => return error_response(&visitor, &error).await,
-    };
-    let count = selection(&fields.0).len().to_string();
-    if is_derivation(&fields) || loss.is_some_and(|loss| !is_confirmed(&fields, &loss, &count)) {
-        return page_response(&visitor, StatusCode::OK, page).await;
+    response_or_error(&visitor, start_or_redisplay(&visitor, &fields).await).await
+}
+
+async fn start_or_redisplay(visitor: &Visitor, fields: &FormData) -> Result<Response, ApiError> {
+    let selected = selection(&fields.0);
+    let workflow = fields.get("workflow");
+    let (page, loss) = render(visitor, selected.clone(), workflow, None).await?;
+    if is_derivation(fields) {
+        return Ok(page_response(visitor, StatusCode::OK, page).await);
     }
-    let group = visitor
-        .api
-        .send::<ExecutionGroup>(request(fields.get("workflow"), &selection(&fields.0)))
-        .await;
-    redirect_or_error(
-        &visitor,
-        group.map(|group| visitor.page_url(&format!("/executions?group={}", group.id))),
-    )
-    .await
+    let count = selected.len().to_string();
+    let error = if fields.get("confirmation") != count || loss.is_some_and(|loss| !is_confirmed(fields, &loss, &count))
+    {
+        let message = "Nothing has started. Review what this workflow does, and confirm it below.";
+        ApiError::new(StatusCode::BAD_REQUEST, message)
+    } else {
+        match visitor.api.send::<ExecutionGroup>(request(workflow, &selected)).await {
+            Ok(group) => {
+                return Ok(Redirect::to(&visitor.page_url(&format!("/executions?group={}", group.id))).into_response());
+            }
+            Err(error) => error,
+        }
+    };
+    let (page, _) = render(visitor, selected, workflow, Some(&error.to_string())).await?;
+    Ok(page_response(visitor, error.status, page).await)
 }

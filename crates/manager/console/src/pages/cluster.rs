@@ -12,6 +12,7 @@ use conclave_status::{
 use conclave_types::format_size;
 use maud::{Markup, html};
 
+use super::cluster_actions::ClusterActions;
 use super::{availability, charts, cluster_actions, failover_history};
 use crate::api::ApiError;
 use crate::components::{render_with_code, status_line};
@@ -39,7 +40,7 @@ const COMPONENTS: [(&str, &str); 13] = [
     ("certificate", "Certificate"),
 ];
 
-fn is_drained(node: &NodeStatus) -> bool {
+pub(super) fn is_drained(node: &NodeStatus) -> bool {
     let executor = node.report.as_ref().and_then(NodeReport::executor);
     executor.is_some_and(|executor| executor.drained)
 }
@@ -108,23 +109,18 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         .flat_map(|list| &list.items)
         .find(|switch| switch.is_planned);
     let last_pause = last_switchover.map(|switch| failover_history::format_pause(switch, &record.outages));
-    let buttons = |node: &NodeStatus, is_active: bool| {
-        let is_up = node.report.is_some();
-        let is_drained = is_drained(node);
-        html! {
-            @if may(Permission::ClusterConfigUpdate) && is_up && !is_active && !is_drained {
-                (cluster_actions::switchover_button(&node.name, last_pause.as_deref()))
-            }
-            @if may(Permission::ClusterNodeConfigUpdate) && is_up && status.nodes.len() > 1 {
-                (cluster_actions::drain_button(&node.name, is_drained))
-            }
-            @if may(Permission::ClusterNodeRemove) && !is_active && status.drill.is_none() {
-                @if is_up && status.failure_tolerance == 0 {
-                    button disabled title="The cluster needs this node to accept writes or to fail over" { "Remove" }
-                } @else { (cluster_actions::remove_node_button(&visitor, &node.name)) }
-            }
-        }
-    };
+    let mut actions = ClusterActions::default();
+    if permissions.is_some() {
+        let state = cluster_actions::PageState {
+            status: &status,
+            is_in_maintenance: maintenance.is_some(),
+            last_pause: last_pause.as_deref(),
+        };
+        actions = statuses
+            .unless_database_is_down(state.check_actions(&visitor))
+            .await
+            .unwrap_or_default();
+    }
     let records = failover_history::render_records(&visitor, &status, &record, switches.as_ref(), backups).await?;
     let running_drill = failover_history::render_running_drill(&visitor).await?;
     let main = html! {
@@ -148,15 +144,14 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 @if may(Permission::ClusterNodeValidate) {
                     a.button href=(visitor.page_url("/cluster/invite")) { "Add node" }
                 }
-                @if may(Permission::ClusterConfigUpdate) && !is_restarting { (cluster_actions::restart_button()) }
-                @if may(Permission::MaintenanceModeSet) { (cluster_actions::maintenance_button(maintenance.is_some())) }
+                (actions.of(""))
             }
         }
         div.stack {
             (render_causes(&status))
             ul.nodes { @for node in &status.nodes {
                 @let is_active = status.leader.as_ref().is_some_and(|leader| leader.id == node.id);
-                (render_node_card(&status, node, is_active, &buttons(node, is_active)))
+                (render_node_card(&status, node, is_active, &actions.of(&node.name)))
             } }
             (records)
             (super::disk_space::render(&status))
@@ -179,7 +174,10 @@ pub(crate) fn render_status(status: &ClusterStatus) -> Markup {
     let down = down_nodes(status);
     let is_stopped = |name: &&str| status.stopped_nodes.contains_key(*name);
     let (stopped, failed): (Vec<&str>, Vec<&str>) = down.iter().copied().partition(is_stopped);
+    let mut running = status.nodes.iter().filter(|node| node.report.is_some()).peekable();
+    let takes_no_work = running.peek().is_some() && running.all(is_drained);
     let (icon, headline) = match status.status {
+        Health::Healthy if takes_no_work => (StatusIcon::Warning, "Drained"),
         Health::Healthy => (StatusIcon::Active, "Healthy"),
         Health::Degraded if failed.is_empty() => (StatusIcon::Warning, "Degraded"),
         Health::Degraded => (StatusIcon::Failed, "Degraded"),
@@ -192,6 +190,7 @@ pub(crate) fn render_status(status: &ClusterStatus) -> Markup {
             status.nodes.len()
         ),
         _ if status.status == Health::Unavailable => "Writes are failing.".to_owned(),
+        _ if takes_no_work => "Every running node is drained, so no execution starts until you undrain one.".to_owned(),
         _ if status.nodes.len() == 1 => "Single node: failover is not available.".to_owned(),
         0 => "Another node failure will stop writes.".to_owned(),
         spare => format!("Tolerates {}.", pluralize(spare, "node failure")),
@@ -255,7 +254,7 @@ fn render_root_cause(status: &ClusterStatus, root: &RootCause<'_>) -> Markup {
     } else {
         &cause.remedy
     };
-    html! { li {
+    html! { li data-key={(cause.code.as_str()) " " (cause.what)} {
         h3 { (render_with_code(&title)) }
         p { (render_with_code(remedy)) }
         @if !title.ends_with(&cause.why) {
@@ -322,7 +321,7 @@ fn render_node_card(status: &ClusterStatus, node: &NodeStatus, is_active: bool, 
         .as_ref()
         .and_then(|virtual_ip| virtual_ip.holder.as_ref());
     html! {
-        li.area {
+        li.area data-key=(node.name) {
             div {
                 div.title {
                     h2 { span.state { (icon.with_aria_label(caption)) (node.name) } }

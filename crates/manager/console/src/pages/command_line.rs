@@ -45,7 +45,7 @@ fn command(address: Option<Authority>, token: &str, tenant: &str) -> String {
     let port = address.and_then(|address| address.port_u16());
     let port = port.map(|port| format!(" --rest-port {port}")).unwrap_or_default();
     format!(
-        "cfy profiles use {host} -T {token} -t {} --ssl -c ca.pem{port}",
+        "cfy profiles use {host} -T {token} -t {} --ssl -c \"$PWD/ca.pem\"{port}",
         shell_quote(tenant)
     )
 }
@@ -64,7 +64,7 @@ pub(super) async fn submit(visitor: Arc<Visitor>, OriginalUri(uri): OriginalUri,
     let address = uri.authority().cloned().or_else(host_header);
     let result = html! {
         section.area.told role="status" {
-            h2 { "Run this command" }
+            h2 { "Run this command in the directory where you keep ca.pem" }
             div.cmd { code.revealed { (command(address, &token.value, &visitor.tenant)) } (copy_button()) }
             p.dim.small {
                 "It will be hidden after 30 seconds."

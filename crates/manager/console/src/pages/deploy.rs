@@ -24,6 +24,9 @@ use crate::live::page_response;
 use crate::value_text::Syntax;
 use crate::visitor::Visitor;
 
+const AS_YAML: &str = "yaml";
+const AS_FORM: &str = "form";
+
 /// The deployments and sites that the form offers.
 struct Choices {
     parents: Vec<String>,
@@ -60,18 +63,23 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let request = form
         .default_values()
         .map(|inputs| create_request(&visitor, &visitor.id, inputs, &fields));
-    render(&visitor, &form, &fields, request.transpose()?, None).await
+    let yaml = (visitor.param("show") == "yaml").then_some("");
+    render(&visitor, &form, &fields, yaml, request.transpose()?, None).await
 }
 
+/// With `yaml`, the page shows that text instead of the fields of the inputs.
 async fn render(
     visitor: &Visitor,
     form: &Form,
     fields: &FormData,
+    yaml: Option<&str>,
     request: Option<ApiRequest>,
     error: Option<&str>,
 ) -> Result<Page, ApiError> {
     let choices = Choices::load(visitor).await?;
-    let is_yaml = visitor.param("show") == "yaml";
+    let other_view = if yaml.is_some() { AS_FORM } else { AS_YAML };
+    let id = fields.get_optional("id").unwrap_or(&visitor.id);
+    let requests = request.map(|request| vec![request, install_request(id.trim(), None)]);
     let main = html! {
         (visitor.breadcrumbs("blueprints", Some(&visitor.id)))
         div.head {
@@ -80,13 +88,12 @@ async fn render(
                 p.dim { (capitalize(&pluralize(form.required_count(), "required input"))) "." }
             }
         }
-        form.form method="post" data-once {
+        form.form method="post" data-once data-derives="derive" {
             (alert(error))
             div.cols {
                 div.field {
                     label for="id" { "ID" }
-                    input #id name="id" value=(fields.get_optional("id").unwrap_or(&visitor.id)) required
-                        autocomplete="off";
+                    input #id name="id" value=(id) required autocomplete="off";
                 }
                 div.field {
                     label for="name" { "Display name " span.dim { "(optional)" } }
@@ -102,19 +109,19 @@ async fn render(
             (labels_field(fields.get("labels")))
             div.title {
                 h2 { "Inputs" }
-                a.dim href=(visitor.with_param("show", if is_yaml { "" } else { "yaml" })) {
-                    @if is_yaml { "Edit in a form" } @else { "Edit as YAML or load a file" }
+                a.dim href=(visitor.with_param("show", other_view)) data-then=(other_view) {
+                    @if yaml.is_some() { "Edit in a form" } @else { "Edit as YAML or load a file" }
                 }
             }
-            @if is_yaml {
+            @if let Some(yaml) = yaml {
                 label.field { "Inputs file" input type="file" accept=".yaml,.yml,.json" data-load="yaml"; }
-                label.field { "Inputs as YAML" textarea.mono #yaml name="yaml" rows="12" { (fields.get("yaml")) } }
+                label.field { "Inputs as YAML" textarea.mono #yaml name="yaml" rows="12" { "\n" (yaml) } }
             } @else { (form.html()) }
             div.row {
                 button.main name="then" value="install" { "Create and install" }
-                button name="then" value="" { "Create" }
+                button name="then" value="" data-result="The deployment was created." { "Create" }
             }
-            (render_form_commands(visitor, request.as_slice()))
+            (render_form_commands(visitor, &requests.unwrap_or_default()))
         }
     };
     Ok(Page::new("Create deployment", Tab::Blueprints, main))
@@ -129,15 +136,19 @@ async fn create_or_redisplay(visitor: &Visitor, fields: &FormData) -> Result<Res
     let mut form = input_form(visitor).await?;
     let id = fields.get("id").trim();
     let yaml = fields.get_optional("yaml");
+    if [AS_YAML, AS_FORM].contains(&fields.get("then")) {
+        return switch_view(visitor, form, fields).await;
+    }
     let invalid = |message| Some(ApiError::new(StatusCode::BAD_REQUEST, message));
     let inputs = match yaml {
+        Some(yaml) if yaml.trim().is_empty() => Ok(json!({})),
         Some(yaml) => Syntax::Structured.parse(yaml).map_err(invalid),
         None => form.parse(fields).ok_or(None),
     };
     let request = inputs.and_then(|inputs| create_request(visitor, id, inputs, fields).map_err(Some));
     let shown_request = request.as_ref().ok().cloned();
     if is_derivation(fields) {
-        let page = render(visitor, &form, fields, shown_request, None).await?;
+        let page = render(visitor, &form, fields, yaml, shown_request, None).await?;
         return Ok(page_response(visitor, StatusCode::OK, page).await);
     }
     let error = match request {
@@ -151,8 +162,22 @@ async fn create_or_redisplay(visitor: &Visitor, fields: &FormData) -> Result<Res
         Some(error) if yaml.is_some() => (error.status, Some(error.to_string())),
         error => form.prepare_redisplay(visitor, error).await,
     };
-    let page = render(visitor, &form, fields, shown_request, message.as_deref()).await?;
+    let page = render(visitor, &form, fields, yaml, shown_request, message.as_deref()).await?;
     Ok(page_response(visitor, status, page).await)
+}
+
+/// Shows the entered inputs in the other view, unless that would lose one of them.
+async fn switch_view(visitor: &Visitor, mut form: Form, fields: &FormData) -> Result<Response, ApiError> {
+    let (yaml, error) = match fields.get_optional("yaml") {
+        None => (form.entered_as_yaml(fields), None),
+        Some(yaml) => match form.enter_yaml(yaml) {
+            Ok(()) => (None, None),
+            Err(error) => (Some(yaml.to_owned()), Some(error)),
+        },
+    };
+    form.load_suggestions(visitor).await?;
+    let page = render(visitor, &form, fields, yaml.as_deref(), None, error.as_deref()).await?;
+    Ok(page_response(visitor, StatusCode::OK, page).await)
 }
 
 /// Creates the deployment and installs it if the user chose that. Returns the URL of the next page.
@@ -195,9 +220,19 @@ async fn create(visitor: &Visitor, id: &str, request: ApiRequest, fields: &FormD
     }
 }
 
+fn install_request(deployment: &str, execution: Option<&str>) -> ApiRequest {
+    let mut body = json!({"deployment_id": deployment, "workflow_id": "install"});
+    if let Some(id) = execution {
+        body["id"] = id.into();
+    }
+    (Method::POST, "/executions".into(), body)
+}
+
 /// Starts the install workflow, and returns the URL of its execution.
 pub(super) async fn install(visitor: &Visitor, id: &str, fields: &FormData) -> Result<String, ApiError> {
-    let body = json!({"deployment_id": id, "workflow_id": "install", "id": fields.get_optional("once")});
-    let execution: Execution = visitor.api.send((Method::POST, "/executions".into(), body)).await?;
+    let execution: Execution = visitor
+        .api
+        .send(install_request(id, fields.get_optional("once")))
+        .await?;
     Ok(visitor.resource_url("executions", &execution.id.to_string()))
 }

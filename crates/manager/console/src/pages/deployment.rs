@@ -5,20 +5,23 @@ use std::sync::Arc;
 use conclave_auth::Permission;
 use conclave_model::{
     Deployment, DeploymentCapabilities, DeploymentHealth, DeploymentOutputs, ExecutionStatus, HealthReport,
-    HealthStatus, Workflow,
+    HealthStatus,
 };
 use conclave_runtime::clock;
-use http::StatusCode;
+use futures::future::OptionFuture;
+use http::{Method, StatusCode};
 use maud::{Markup, html};
+use serde_json::json;
 
-use super::actions::{delete_button, force_delete};
+use super::actions::{Confirmation, delete_request, deletion};
 use super::deployments::{render_labels, render_links};
-use super::resume::resume_button;
+use super::resume::{resume_button, resume_offer};
 use super::{executions, instances, log, policies};
 use crate::api::{ApiError, encode, resource_path};
 use crate::components::{render_pairs, status_line};
 use crate::formatting::ago;
 use crate::layout::{Page, Tab};
+use crate::offer::Offer;
 use crate::permissions::Permissions;
 use crate::status_icons::health_status;
 use crate::visitor::Visitor;
@@ -65,7 +68,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         "metrics" => super::host_metrics::view(&visitor).await?,
         "log" => log::section(&visitor, &[("deployment_id", &visitor.id)]).await?,
         "values" => render_inputs_and_outputs(&visitor, &deployment).await,
-        "policies" => policies::view(&visitor, permissions).await?,
+        "policies" => policies::view(&visitor).await?,
         _ => instances::view(&visitor, &deployment, &health, &counts).await?,
     };
     let children = match deployment.has_sub_deployments {
@@ -82,6 +85,8 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         }
         false => Vec::new(),
     };
+    let live = instances::describe_live_instances(&counts);
+    let actions = render_actions(&visitor, &deployment, &health, permissions, live).await;
     let page_url = visitor.resource_url("deployments", &visitor.id);
     let main = html! {
         (visitor.breadcrumbs("deployments", None))
@@ -91,7 +96,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 (render_status(&visitor, &health))
                 (render_facts(&visitor, &deployment))
             }
-            (render_actions(&visitor, &deployment, &health, permissions, instances::describe_live_instances(&counts)))
+            (actions)
         }
         nav.tabs aria-label="Views" {
             @for (view, caption) in VIEWS {
@@ -159,7 +164,7 @@ fn render_facts(visitor: &Visitor, deployment: &Deployment) -> Markup {
     } }
 }
 
-fn render_actions(
+async fn render_actions(
     visitor: &Visitor,
     deployment: &Deployment,
     health: &DeploymentHealth,
@@ -167,61 +172,75 @@ fn render_actions(
     live: Option<String>,
 ) -> Markup {
     let url = visitor.resource_url("deployments", &visitor.id);
-    let instances = &health.deployment.instances;
-    let is_installed = instances.total == 0 || instances.absent < instances.total;
-    let is_accepted = |workflow: &&Workflow| match workflow.name.as_str() {
-        "heal" | "scale" if !is_installed => false,
-        "uninstall" | "reinstall" if is_protected(deployment) => false,
-        _ => workflow.is_available,
+    let start = |workflow: &str, may_queue: bool| {
+        let body = json!({"deployment_id": visitor.id, "workflow_id": workflow, "queue": may_queue});
+        Offer::check(visitor, (Method::POST, "/executions".into(), body))
     };
-    let offered = deployment.workflows.iter().filter(is_accepted);
-    let mut workflows = Vec::from_iter(offered.map(|workflow| workflow.name.as_str()));
-    // The Run form can queue a workflow, but every other request needs an idle deployment.
-    let execution = health.deployment.execution.as_ref();
-    let is_idle = execution.is_none_or(|execution| execution.ended_at.is_some());
-    workflows.sort_unstable();
+    let is_new = health.status == HealthStatus::NotInstalled;
+    let failed = health.deployment.last_change.as_ref().filter(|_| health.can_resume);
+    let update_path = resource_path("deployment-updates", &visitor.id) + "/update/initiate";
+    let update_body = json!({"blueprint_id": deployment.blueprint_id, "skip_reinstall": true});
+    let edit_body = json!({"display_name": deployment.display_name});
+    let (resume, install, uninstall, update, edit, delete, force_delete) = tokio::join!(
+        OptionFuture::from(failed.map(|failed| resume_offer(visitor, failed))),
+        OptionFuture::from(is_new.then(|| start("install", false))),
+        OptionFuture::from(live.is_some().then(|| start("uninstall", true))),
+        Offer::check(visitor, (Method::POST, update_path, update_body)),
+        Offer::check(
+            visitor,
+            (Method::PATCH, resource_path("deployments", &visitor.id), edit_body)
+        ),
+        Offer::check(visitor, delete_request(visitor, "deployments", false)),
+        Offer::check(visitor, delete_request(visitor, "deployments", true)),
+    );
+    let forgotten = live
+        .as_ref()
+        .map(|live| format!(" It still has {live}. They will not be uninstalled, and the manager will forget them."));
     let warning = format!(
         "The deployment, its executions, their logs and its working directory will be permanently deleted.{}",
-        live.as_ref()
-            .map(|live| format!(
-                " It still has {live}. They will not be uninstalled, and the manager will forget them."
-            ))
-            .unwrap_or_default()
+        forgotten.unwrap_or_default()
     );
-    let may_resume = health.can_resume && permissions.allows(Permission::ExecutionCancel);
+    let forced = Confirmation {
+        caption: "Force delete",
+        target: "force",
+        ..deletion(visitor, &warning, &force_delete)
+    };
+    let uninstall = uninstall.filter(Offer::is_shown);
+    let needs_force = delete.refusal().is_some() && (live.is_some() || force_delete.is_available());
+    let mut workflows = Vec::from_iter(&deployment.workflows);
+    workflows.sort_unstable_by_key(|workflow| &workflow.name);
     html! { div.row.actions {
-        @if let Some(failed) = health.deployment.last_change.as_ref().filter(|_| may_resume) {
-            (resume_button(visitor, failed, true))
-        }
+        @if let Some((failed, offer)) = failed.zip(resume) { (resume_button(visitor, failed, &offer, true)) }
+        @if let Some(offer) = install { (offer.render("Install", || html! {
+            form method="post" action={(url) "/run?workflow=install"} data-once {
+                button.main name="workflow" value="install" { "Install" }
+            }
+        })) }
         @if permissions.allows(Permission::ExecutionStart) {
-            @if health.status == HealthStatus::NotInstalled && workflows.contains(&"install") {
-                form method="post" action={(url) "/run"} data-once {
-                    button.main name="workflow" value="install" { "Install" }
-                }
-            }
-            details.drop name="menu" {
+            // Each form shows whether its workflow can start with the options that the user has chosen.
+            details.drop name="menu" data-key="workflows" {
                 summary.button { "Run workflow" }
-                div.menu.end { @for name in workflows { a href={(url) "/run?workflow=" (encode(name))} { (name) } } }
-            }
-        }
-        @if is_idle && permissions.allows(Permission::DeploymentUpdateCreate) {
-            a.button href={(url) "/update"} { "Update" }
-        }
-        @if permissions.allows(Permission::DeploymentUpdate) { a.button href={(url) "/edit"} { "Edit" } }
-        @if is_idle && permissions.allows(Permission::DeploymentDelete) && !is_protected(deployment) {
-            @if live.is_none() { (delete_button(visitor, "deployments", &warning)) } @else {
-                @let forced = force_delete(visitor, &warning);
-                details.drop name="menu" {
-                    summary.button { "More" }
-                    div.menu.end {
-                        @if permissions.allows(Permission::ExecutionStart) {
-                            a href={(url) "/run?workflow=uninstall"} { "Uninstall" }
-                        }
-                        (forced.button())
+                div.menu.end { @for workflow in workflows {
+                    a.dim[!workflow.is_available] href={(url) "/run?workflow=" (encode(&workflow.name))} {
+                        (workflow.name)
                     }
-                }
-                (forced.dialog(visitor))
+                } }
             }
+        }
+        (update.render("Update", || html! { a.button href={(url) "/update"} { "Update" } }))
+        (edit.render("Edit", || html! { a.button href={(url) "/edit"} { "Edit" } }))
+        @if live.is_none() { (deletion(visitor, &warning, &delete).render(visitor)) }
+        @if needs_force {
+            details.drop name="menu" data-key="more" {
+                summary.button { "More" }
+                div.menu.end {
+                    @if let Some(offer) = uninstall { (offer.render("Uninstall", || html! {
+                        a href={(url) "/run?workflow=uninstall"} { "Uninstall" }
+                    })) }
+                    (forced.button())
+                }
+            }
+            (forced.dialog(visitor))
         }
     } }
 }

@@ -127,13 +127,14 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 p.dim { "Create a deployment from a blueprint." }
             }))
         } @else {
-            form method="get" action=(visitor.page_url("/bulk")) {
+            form #selection method="get" action=(visitor.page_url("/bulk")) {
                 @if may_run { div.pick {
                     h2 #selected data-own { "0 selected" }
                     button { "Run workflow on selection" }
                     a href={(visitor.page_url("/bulk")) (visitor.with_param("all", "true"))} {
                         "Select all" @if has_counts { " " (format_number(list.total)) }
                     }
+                    button.quiet type="button" data-clear-selection { "Clear" }
                 } }
                 div.scroll { table {
                     thead { tr {
@@ -308,7 +309,7 @@ fn render_instances(health: &DeploymentHealth) -> Markup {
 pub(super) fn render_links(visitor: &Visitor, deployments: &[DeploymentHealth]) -> Markup {
     html! { ul.many { @for health in deployments {
         @let (icon, caption) = health_status(health.status);
-        li {
+        li data-key=(health.deployment.id) {
             a href=(visitor.resource_url("deployments", &health.deployment.id)) {
                 (icon.with_aria_label(caption)) (health.deployment.display_name)
             }

@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use conclave_auth::Permission;
-use conclave_model::{DeploymentUpdate, Execution, ExecutionDetails, ExecutionStatus, Retry, Setting, summarize_error};
+use conclave_model::{
+    DeploymentUpdate, Execution, ExecutionDetails, ExecutionStatus, Operation, OperationState, Retry, Setting,
+    summarize_error,
+};
 use conclave_runtime::clock;
 use jiff::Timestamp;
 use maud::{Markup, html};
@@ -13,11 +16,13 @@ use serde::de::IgnoredAny;
 use super::commands::render_commands;
 use super::executions::{progress, render_progress_bar, target_name};
 use super::log;
+use super::resume::{RESUME, control_request, resume_button};
 use super::timeline::{MAX_ROWS, attempts, load_critical_path, render_timeline};
-use crate::api::{ApiError, encode, resource_path};
+use crate::api::{ApiError, encode, query_string, resource_path};
 use crate::components::{copy_button, render_pairs, render_terminal_text, status_line};
 use crate::formatting::{ago, format_duration, format_number, render_time};
 use crate::layout::{Page, Tab};
+use crate::offer::Offer;
 use crate::permissions::Permissions;
 use crate::status_icons::execution_status;
 use crate::visitor::Visitor;
@@ -29,7 +34,7 @@ fn actions(details: &ExecutionDetails) -> &'static [(&'static str, &'static str)
         Pending | Started | Queued | Scheduled => &[("cancel", "Cancel execution")],
         Cancelling => &[("force-cancel", "Force cancel"), ("kill", "Kill")],
         ForceCancelling => &[("kill", "Kill")],
-        Failed | Cancelled if details.can_resume => &[("resume", "Resume")],
+        Failed | Cancelled if details.can_resume => &[(RESUME, "Resume")],
         Failed | Cancelled | KillCancelling | Terminated => &[],
     }
 }
@@ -69,18 +74,11 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     };
     let execution = &details.execution;
     let now = clock::now();
-    let offered = if permissions.allows(Permission::ExecutionCancel) {
-        actions(&details)
-    } else {
-        &[]
-    };
-    let request = |(action, _): &(&str, &str)| {
-        (
-            http::Method::POST,
-            resource_path("executions", &visitor.id),
-            serde_json::json!({"action": action}),
-        )
-    };
+    let offered = actions(&details);
+    let requests = Vec::from_iter(offered.iter().map(|(action, _)| control_request(&visitor.id, action)));
+    let offers = Offer::check_all(&visitor, requests).await;
+    let available = offers.iter().filter(|offer| offer.is_available());
+    let commands = Vec::from_iter(available.map(|offer| offer.request.clone()));
     let revert_url = revert_url(&visitor, execution, permissions).await?;
     let started = execution.started_at.map_or(now, |at| at.0);
     let ended = execution.ended_at.map_or(now, |at| at.0);
@@ -103,13 +101,15 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 }
                 (render_status(&details, now))
             }
-            @if matches!(offered, [("resume", _)]) {
-                div.row { (super::resume::resume_button(&visitor, execution, true)) }
+            @if matches!(offered, [(RESUME, _)]) {
+                div.row { (resume_button(&visitor, execution, &offers[0], true)) }
             } @else if let Some(url) = revert_url {
                 div.row { a.button href=(url) { "Return to the previous version" } }
             } @else if !offered.is_empty() {
                 form.row method="post" {
-                    @for (action, caption) in offered { button name="action" value=(action) { (caption) } }
+                    @for ((action, caption), offer) in offered.iter().zip(&offers) {
+                        (offer.render(caption, || html! { button name="action" value=(action) { (caption) } }))
+                    }
                 }
             }
         }
@@ -117,7 +117,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
             div.stack {
                 section aria-labelledby="operations" {
                     div.title {
-                        h2 #operations { (progress(execution)) " operations completed" }
+                        h2 #operations { (describe_operations(execution, &attempts)) }
                         @if execution.started_at.is_some() { span.dim { (format_duration(started, ended)) } }
                     }
                     @if execution.ended_at.is_none() { (render_progress_bar(execution)) }
@@ -151,6 +151,15 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                         (render_time(execution.created_at.0))
                         " by " (execution.owner.created_by.as_deref().unwrap_or_default())
                     }
+                    @if let Some(group) = execution.execution_group_id {
+                        dt { "Bulk run" }
+                        dd { a href={(visitor.page_url("/executions?group=")) (group)} { (group) } }
+                    }
+                    @if let Some((id, deployment)) = details.schedule_id.as_ref().zip(execution.deployment_id.as_ref()) {
+                        @let query = query_string(&[("deployment_id", deployment), ("search", id)]);
+                        dt { "Schedule" }
+                        dd { a href={(visitor.page_url("/execution-schedules?")) (query)} { (id) } }
+                    }
                     @if let Some(at) = execution.started_at { dt { "Started" } dd { (render_time(at.0)) } }
                     @if !managers.is_empty() { dt { "Manager" } dd { (managers.join(", ")) } }
                 } }
@@ -164,7 +173,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                     p.dim { "Filtered by instance " (instance) ". " a href="?#log" { "Clear filter" } }
                 }
                 (log)
-                (render_commands(&visitor, &offered.iter().map(request).collect::<Vec<_>>()))
+                (render_commands(&visitor, &commands))
             }
         }
     };
@@ -192,6 +201,23 @@ async fn revert_url(
     let blueprints = visitor.api.list::<IgnoredAny>("/blueprints", &query).await?;
     let deployment = visitor.resource_url("deployments", &update.deployment_id);
     Ok((!blueprints.items.is_empty()).then(|| format!("{deployment}/update?revert={}", encode(id))))
+}
+
+/// The API counts a failed operation as finished.
+fn describe_operations(execution: &Execution, attempts: &[Operation]) -> String {
+    let failed = attempts
+        .iter()
+        .filter(|attempt| attempt.state == OperationState::Failed)
+        .count();
+    if failed == 0 {
+        return format!("{} operations completed", progress(execution));
+    }
+    let succeeded = format_number((execution.finished_operations as usize).saturating_sub(failed));
+    let total = format_number(execution.total_operations as usize);
+    format!(
+        "{succeeded} of {total} operations succeeded, {} failed",
+        format_number(failed)
+    )
 }
 
 fn describe_retry(retry: &Retry, now: Timestamp) -> String {

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::response::Response;
-use conclave_auth::Permission;
 use conclave_model::ExecutionGroup;
 use futures::future::try_join_all;
 use http::Method;
@@ -18,6 +17,7 @@ use crate::api::{ApiError, ApiRequest, encode, resource_path, total};
 use crate::components::status_line;
 use crate::form_data::FormData;
 use crate::formatting::format_number;
+use crate::offer::Offer;
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
@@ -28,7 +28,7 @@ pub(super) struct GroupProgress {
     group: ExecutionGroup,
     /// The number of executions for each of [`STATUSES`].
     counts: Vec<usize>,
-    may_cancel: bool,
+    cancellation: Offer,
 }
 
 impl GroupProgress {
@@ -41,7 +41,7 @@ impl GroupProgress {
         Ok(Self {
             group: visitor.api.get(&resource_path("execution-groups", id), &[]).await?,
             counts: try_join_all(STATUSES.map(count)).await?,
-            may_cancel: visitor.permissions().await?.allows(Permission::ExecutionGroupCancel),
+            cancellation: Offer::check(visitor, cancel_request(id)).await,
         })
     }
 
@@ -71,12 +71,13 @@ impl GroupProgress {
     }
 
     pub(super) fn render_actions(&self, visitor: &Visitor) -> Markup {
-        html! { @if self.is_active() && self.may_cancel {
-            form.row method="post" {
-                button name="group" value=(self.group.id) { "Cancel all" }
-                (render_commands(visitor, &[cancel_request(&self.group.id.to_string())]))
-            }
-        } }
+        let form = || {
+            html! { form.row method="post" {
+                button name="group" value=(self.group.id) data-result="The bulk run is being cancelled." { "Cancel all" }
+                (render_commands(visitor, std::slice::from_ref(&self.cancellation.request)))
+            } }
+        };
+        html! { @if self.is_active() { (self.cancellation.render("Cancel all", form)) } }
     }
 }
 

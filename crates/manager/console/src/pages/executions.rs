@@ -55,6 +55,15 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         ("execution_group_id", group),
         ("workflow_id", visitor.param("workflow")),
         ("_range", &range),
+        // A restore, for example, is listed only by its name.
+        (
+            "_include_system_workflows",
+            if visitor.param("workflow").is_empty() {
+                ""
+            } else {
+                "true"
+            },
+        ),
     ];
     let query = [filter, &others].concat();
     let list = ListPage::load(&visitor, "/executions", &query).await?;
@@ -71,7 +80,10 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 p.dim { (list.describe_total("execution")) @if !group.is_empty() { " in this group" } }
                 @if let Some(progress) = &progress { (progress.render_status()) }
             }
-            @if let Some(progress) = &progress { (progress.render_actions(&visitor)) }
+            @match &progress {
+                Some(progress) => (progress.render_actions(&visitor)),
+                None => a.button href=(visitor.page_url("/execution-groups")) { "Bulk runs" },
+            }
         }
         @if let Some(oldest) = queue.items.first() { p #queue {
             a href=(visitor.page_url("/executions?status=waiting")) { (pluralize(total(&queue), "queued execution")) }

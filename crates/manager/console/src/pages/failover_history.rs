@@ -292,7 +292,7 @@ fn render_switches(
         let mut candidates = changes.iter().filter(is_simultaneous);
         candidates.find(|change| change.epoch.cast_signed() == switch.epoch)
     };
-    html! { ul.todo { @for switch in switches { li {
+    html! { ul.todo { @for switch in switches { li data-key=(switch.at.0) {
         div.title {
             span.row { (render_reason(visitor, switch, record_of(switch))) }
             span.dim { "Write pause: " (format_pause(switch, outages)) " · " (render_time(switch.at.0)) }

@@ -18,13 +18,14 @@ use crate::visitor::Visitor;
 /// listed.
 const MAX_LISTED_INSTANCES: usize = 60;
 const MAX_LOADED_INSTANCES: &str = "10000";
-const LEGEND: [(StatusIcon, &str); 7] = [
+const LEGEND: [(StatusIcon, &str); 8] = [
     (StatusIcon::Active, "started"),
     (StatusIcon::Failed, "failed"),
     (StatusIcon::Retrying, "retrying"),
     (StatusIcon::Warning, "drifted"),
     (StatusIcon::InProgress, "starting"),
     (StatusIcon::Stopping, "stopping"),
+    (StatusIcon::Stopped, "stopped"),
     (StatusIcon::NotCreated, "not created"),
 ];
 
@@ -254,7 +255,7 @@ fn instance_list(visitor: &Visitor, cells: &[Cell<'_>], selected: &str) -> Marku
         .collect();
     html! {
         ul.many { @for cell in &listed {
-            li {
+            li data-key=(cell.id) {
                 a href=(instance_url(visitor, cell.id)) aria-current=[(cell.id == selected).then_some("true")] {
                     (cell.icon.with_aria_label(cell.state)) (cell.id)
                 }

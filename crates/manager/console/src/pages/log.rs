@@ -188,7 +188,8 @@ fn render_entry(line: &Event, visitor: Option<&Visitor>) -> Markup {
     let status = event_status(line);
     let causes: Vec<ErrorCause<'_>> = stored::read(&line.error_causes);
     html! {
-        li.chosen[visitor.is_none() && status.is_some_and(|(icon, _)| icon == StatusIcon::Failed)] {
+        @let is_failure = status.is_some_and(|(icon, _)| icon == StatusIcon::Failed);
+        li.chosen[visitor.is_none() && is_failure] data-key=(line._storage_id) {
             (render_time(line.reported_timestamp.0))
             @if let Some((icon, caption)) = status { (icon.with_aria_label(caption)) } @else { span {} }
             @if let Some(visitor) = visitor {

@@ -50,17 +50,16 @@ mod upload_file;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, Request};
-use axum::middleware::{Next, from_fn};
+use axum::extract::DefaultBodyLimit;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodRouter, get};
 use futures::FutureExt;
-use http::{HeaderMap, Method, StatusCode, header};
+use http::{HeaderMap, StatusCode};
+use maud::html;
 
 pub(crate) use self::cluster::{render_causes, render_status as render_cluster_status};
 pub(crate) use self::resources::menu_entries;
 use crate::Console;
-use crate::failover_token::FAILOVER_TOKEN_HEADER;
 use crate::live::{self, Render};
 use crate::visitor::{HOME, Visitor, tenant_url};
 
@@ -167,35 +166,10 @@ pub(crate) fn routes() -> Router<Console> {
         .route(
             "/{id}",
             view(|visitor| resources::page(visitor).boxed()).post(resources::submit),
-        )
-        .layer(from_fn(cors));
+        );
     Router::new()
         .route(HOME, get(home))
         .nest(&format!("{HOME}/tenants/{{tenant}}"), tenant_routes)
-}
-
-/// CORS middleware for pages that have failed over from another node with a failover token. Any origin is allowed,
-/// because such requests carry no cookies or other implicit credentials.
-async fn cors(request: Request, next: Next) -> Response {
-    let allowed = [
-        (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
-        (
-            header::ACCESS_CONTROL_ALLOW_HEADERS,
-            "conclave-pass, conclave-shown, content-type",
-        ),
-        (header::ACCESS_CONTROL_EXPOSE_HEADERS, "conclave-pass, conclave-nodes"),
-        (header::ACCESS_CONTROL_MAX_AGE, "600"),
-    ];
-    if request.method() == Method::OPTIONS {
-        return (StatusCode::NO_CONTENT, allowed).into_response();
-    }
-    let has_failover_token = request.headers().contains_key(FAILOVER_TOKEN_HEADER);
-    let response = next.run(request).await;
-    if has_failover_token {
-        (allowed, response).into_response()
-    } else {
-        response
-    }
 }
 
 fn view(render: Render) -> MethodRouter<Console> {
@@ -215,5 +189,15 @@ async fn home(visitor: Arc<Visitor>) -> Response {
     };
 
     let preferred = names.iter().find(|name| **name == "default_tenant").or(names.first());
-    Redirect::to(&tenant_url(preferred.map_or("default_tenant", String::as_str), "")).into_response()
+    if let Some(tenant) = preferred {
+        return Redirect::to(&tenant_url(tenant, "")).into_response();
+    }
+    let advice = html! { main.alone {
+        h1 { "No access yet" }
+        form.form method="post" action="/console/logout" {
+            p { "You have no role in any tenant. Ask an administrator to assign one, and then reload this page." }
+            button { "Log out" }
+        }
+    } };
+    live::document_response(StatusCode::FORBIDDEN, crate::login::page(advice))
 }

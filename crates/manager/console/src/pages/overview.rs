@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
-use conclave_auth::Permission;
 use conclave_model::{DeploymentHealth, Execution, ExecutionStatus, HealthReport, Time};
 use conclave_runtime::clock;
 use conclave_status::{ClusterStatus, Health};
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 
-use super::resume::resume_button;
+use super::resume::{resume_button, resume_offer};
 use super::{cluster, deployments, executions, failover_history, get_started};
 use crate::api::{ApiError, encode, total};
 use crate::formatting::{ago, capitalize, format_number};
@@ -87,7 +86,6 @@ async fn complete_page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     if all.is_empty() && is_healthy {
         return get_started::page(&visitor).await;
     }
-    let may_resume = visitor.permissions().await?.allows(Permission::ExecutionCancel);
     let others = report.counts.iter().filter(|(status, _)| !status.needs_attention());
     let others: Vec<_> = others
         .map(|(status, count)| format!("{} {}", format_number(*count), health_status(*status).1.to_lowercase()))
@@ -97,6 +95,11 @@ async fn complete_page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         .filter(|health| health.status.needs_attention())
         .take(MAX_PROBLEMS_SHOWN)
         .collect();
+    let rendered_problems = problems.iter().enumerate().map(|(at, health)| {
+        let is_first_resumable = problems[..at].iter().all(|earlier| !earlier.can_resume);
+        render_problem(&visitor, health, is_first_resumable, now)
+    });
+    let rendered_problems = futures::future::join_all(Vec::from_iter(rendered_problems)).await;
     let running_drill = failover_history::render_running_drill(&visitor).await?;
     let main = html! {
         div.head { div {
@@ -111,12 +114,7 @@ async fn complete_page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 @if !problems.is_empty() {
                     section aria-labelledby="needs" {
                         h2.sr #needs { "Needs attention" }
-                        ul.needs {
-                            @for (at, health) in problems.iter().enumerate() {
-                                @let is_first_resumable = problems[..at].iter().all(|earlier| !earlier.can_resume);
-                                (render_problem(&visitor, health, may_resume.then_some(is_first_resumable), now))
-                            }
-                        }
+                        ul.needs { @for problem in rendered_problems { (problem) } }
                     }
                 }
                 section aria-labelledby="runs" {
@@ -148,8 +146,8 @@ async fn complete_page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     Ok(Page::new("Overview", Tab::Overview, main))
 }
 
-/// `resume` is whether a Resume button is the page's main one, or `None` if the user may not resume.
-fn render_problem(visitor: &Visitor, health: &DeploymentHealth, resume: Option<bool>, now: Timestamp) -> Markup {
+/// `is_main` is whether its Resume button is the page's main one.
+async fn render_problem(visitor: &Visitor, health: &DeploymentHealth, is_main: bool, now: Timestamp) -> Markup {
     let (icon, caption) = health_status(health.status);
     let deployment = &health.deployment;
     let url = visitor.resource_url("deployments", &deployment.id);
@@ -158,6 +156,10 @@ fn render_problem(visitor: &Visitor, health: &DeploymentHealth, resume: Option<b
         .iter()
         .chain(&deployment.last_change)
         .find(|execution| Some(execution.id) == health.execution_id);
+    let resume = match execution.filter(|_| health.can_resume) {
+        Some(failed) => resume_button(visitor, failed, &resume_offer(visitor, failed).await, is_main),
+        None => html! {},
+    };
     html! { li id={"problem-" (encode(&deployment.tenant_name)) "/" (encode(&deployment.id))} {
         (icon.with_aria_label(caption))
         div {
@@ -173,9 +175,7 @@ fn render_problem(visitor: &Visitor, health: &DeploymentHealth, resume: Option<b
             } }
         }
         div.row {
-            @if let Some((execution, is_main)) = execution.filter(|_| health.can_resume).zip(resume) {
-                (resume_button(visitor, execution, is_main))
-            }
+            (resume)
             @let view_url = match execution {
                 Some(execution) => visitor.resource_url("executions", &execution.id.to_string()),
                 None => url.clone(),

@@ -21,6 +21,10 @@ pub(super) fn site_field(sites: &[String], selected: &str) -> Markup {
         select name="site" {
             option value="" { "No site" }
             @for name in sites { option value=(name) selected[name == selected] { (name) } }
+            // The list can be incomplete, and the site can have been deleted meanwhile.
+            @if !selected.is_empty() && !sites.iter().any(|name| name == selected) {
+                option value=(selected) selected { (selected) }
+            }
         }
     } }
 }

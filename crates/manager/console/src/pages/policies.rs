@@ -3,19 +3,18 @@
 use std::sync::Arc;
 
 use axum::response::{Redirect, Response};
-use conclave_auth::Permission;
 use conclave_model::{DeploymentPolicy, PolicyAction, PolicyHost, PolicyState};
 use http::Method;
 use maud::{Markup, html};
 use serde_json::json;
 
-use super::actions::redirect_or_error;
+use super::actions::{redirect_or_error, result_message};
 use super::commands::render_commands;
 use crate::api::{ApiError, ApiRequest, encode, resource_path};
 use crate::components::{confirmation_field, render_with_code, status_line};
 use crate::form_data::FormData;
 use crate::formatting::pluralize;
-use crate::permissions::Permissions;
+use crate::offer::Offer;
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
@@ -49,14 +48,15 @@ pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response 
     redirect_or_error(&visitor, result.map(|()| tab_url(&visitor))).await
 }
 
-pub(super) async fn view(visitor: &Visitor, permissions: &Permissions) -> Result<Markup, ApiError> {
+pub(super) async fn view(visitor: &Visitor) -> Result<Markup, ApiError> {
     let policies: Vec<DeploymentPolicy> = visitor.api.list(&api_path(visitor), &[]).await?.items;
+    let actions = Vec::from_iter(policies.iter().map(|policy| render_actions(visitor, policy)));
+    let actions = futures::future::join_all(actions).await;
     Ok(html! {
         @if policies.is_empty() { p.dim { "This deployment has no policies." } }
         @for (index, policy) in policies.iter().enumerate() {
             @let (icon, caption) = policy_status(policy.state);
-            @let id = format!("policy-{}-{}", encode(&policy.group), encode(&policy.name));
-            section.after[index > 0] id=(id) {
+            section.after[index > 0] id=(section_id(policy)) {
                 div.head {
                     div {
                         h2 { (policy.name) }
@@ -66,7 +66,7 @@ pub(super) async fn view(visitor: &Visitor, permissions: &Permissions) -> Result
                             span { "Type: " code { (policy.type_name) } }
                         }
                     }
-                    @if permissions.allows(Permission::ExecutionStart) { (render_actions(visitor, policy, &id)) }
+                    (actions[index])
                 }
                 @if !policy.hosts.is_empty() { (render_hosts(visitor, &policy.hosts)) }
             }
@@ -93,21 +93,30 @@ fn is_releasable(state: PolicyState) -> bool {
     matches!(state, PolicyState::Held | PolicyState::Backoff)
 }
 
-fn render_actions(visitor: &Visitor, policy: &DeploymentPolicy, section_id: &str) -> Markup {
+fn section_id(policy: &DeploymentPolicy) -> String {
+    format!("policy-{}-{}", encode(&policy.group), encode(&policy.name))
+}
+
+async fn render_actions(visitor: &Visitor, policy: &DeploymentPolicy) -> Markup {
     let url = visitor.resource_url("deployments", &visitor.id) + "/policies";
     let selection = html! {
         input type="hidden" name="group" value=(policy.group);
         input type="hidden" name="policy" value=(policy.name);
     };
-    let (action, caption) = match policy.state {
-        PolicyState::Paused => (PolicyAction::Resume, "Resume"),
-        _ => (PolicyAction::Pause, "Pause"),
+    let (action, caption, done) = match policy.state {
+        PolicyState::Paused => (PolicyAction::Resume, "Resume", "Resumed"),
+        _ => (PolicyAction::Pause, "Pause", "Paused"),
     };
-    let dialog = format!("release-{section_id}");
+    let check = |action| Offer::check(visitor, change_request(visitor, action, &policy.group, &policy.name));
+    let (toggle, release) = tokio::join!(check(action.as_str()), check("release"));
+    let dialog = format!("release-{}", section_id(policy));
     let released = policy.hosts.iter().filter(|host| is_releasable(host.state)).count();
     html! { div.row.actions {
-        form method="post" action=(url) { (selection) button name="action" value=(action.as_str()) { (caption) } }
-        @if is_releasable(policy.state) {
+        (toggle.render(caption, || html! { form method="post" action=(url) {
+            (selection)
+            button name="action" value=(action.as_str()) data-result=(result_message(done, &policy.name)) { (caption) }
+        } }))
+        @if is_releasable(policy.state) { (release.render("Release", || html! {
             button.danger type="button" popovertarget=(dialog) { "Release" }
             form.sure id=(dialog) popover method="post" action=(url) {
                 h2 { "Release " (policy.name) "?" }
@@ -116,14 +125,18 @@ fn render_actions(visitor: &Visitor, policy: &DeploymentPolicy, section_id: &str
                     ". A heal can delete a machine that is only unreachable, so check the network first."
                 }
                 (selection)
-                (confirmation_field(&policy.name))
+                (confirmation_field(&policy.name, &dialog))
                 div.row {
-                    button.main.danger name="action" value="release" { "Release" }
+                    button.main.danger name="action" value="release"
+                        data-result=(result_message("Released", &policy.name))
+                    {
+                        "Release"
+                    }
                     button type="button" popovertarget=(dialog) popovertargetaction="hide" { "Cancel" }
                 }
-                (render_commands(visitor, &[change_request(visitor, "release", &policy.group, &policy.name)]))
+                (render_commands(visitor, std::slice::from_ref(&release.request)))
             }
-        }
+        })) }
     } }
 }
 
@@ -135,7 +148,7 @@ fn render_hosts(visitor: &Visitor, hosts: &[PolicyHost]) -> Markup {
             thead { tr { th { "Host" } th { "State" } th { "Reason" } th.num { "Attempts" } th { "Last heal" } } }
             tbody { @for host in by_urgency.iter().take(MAX_HOSTS) {
                 @let (icon, caption) = policy_status(host.state);
-                tr {
+                tr data-key=(host.id) {
                     td.name { (host.id) }
                     td { (icon.with_label(caption)) }
                     td { (render_with_code(&host.reason)) }

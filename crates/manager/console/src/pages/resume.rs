@@ -11,19 +11,36 @@ use serde_json::json;
 use super::actions::response_or_error;
 use super::executions::target_name;
 use super::loss;
-use crate::api::{ApiError, resource_path};
+use crate::api::{ApiError, ApiRequest, resource_path};
 use crate::components::{is_confirmed, loss_confirmation};
 use crate::form_data::FormData;
 use crate::layout::{Page, Tab};
+use crate::offer::Offer;
 use crate::visitor::Visitor;
 
-const RESUME: &str = "resume";
+pub(super) const RESUME: &str = "resume";
+
+pub(super) fn control_request(execution: &str, action: &str) -> ApiRequest {
+    (
+        Method::POST,
+        resource_path("executions", execution),
+        json!({"action": action}),
+    )
+}
+
+pub(super) async fn resume_offer(visitor: &Visitor, execution: &Execution) -> Offer {
+    Offer::check(visitor, control_request(&execution.id.to_string(), RESUME)).await
+}
 
 /// Renders a button that resumes an execution from any page.
-pub(super) fn resume_button(visitor: &Visitor, execution: &Execution, is_main: bool) -> Markup {
-    html! { form method="post" action=(visitor.resource_url("executions", &execution.id.to_string())) {
-        button.main[is_main] name="action" value=(RESUME) { "Resume " (execution.workflow_id) }
-    } }
+pub(super) fn resume_button(visitor: &Visitor, execution: &Execution, offer: &Offer, is_main: bool) -> Markup {
+    let caption = format!("Resume {}", execution.workflow_id);
+    let url = visitor.resource_url("executions", &execution.id.to_string());
+    offer.render(&caption, || {
+        html! {
+            form method="post" action=(url) { button.main[is_main] name="action" value=(RESUME) { (caption) } }
+        }
+    })
 }
 
 pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
@@ -41,11 +58,7 @@ async fn control(visitor: &Visitor, fields: &FormData) -> Result<Response, ApiEr
             return Ok(Redirect::to(&format!("{url}/resume")).into_response());
         }
     }
-    let path = resource_path("executions", &visitor.id);
-    visitor
-        .api
-        .execute((Method::POST, path, json!({"action": action})))
-        .await?;
+    visitor.api.execute(control_request(&visitor.id, action)).await?;
     Ok(Redirect::to(&url).into_response())
 }
 

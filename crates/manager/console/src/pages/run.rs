@@ -16,11 +16,13 @@ use super::commands::{is_derivation, render_form_commands};
 use super::inputs::Form;
 use super::loss;
 use crate::api::{ApiError, ApiRequest};
-use crate::components::{alert, checkbox, is_confirmed, loss_confirmation, time_field};
+use crate::components::{alert, checkbox, is_confirmed, loss_confirmation, status_line, time_field};
 use crate::form_data::FormData;
 use crate::formatting::{parse_local_time, pluralize};
 use crate::layout::{Page, Tab};
 use crate::live::{error_response, page_response};
+use crate::offer::Offer;
+use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
 
 const OPTIONS: [(&str, &str); 3] = [
@@ -187,10 +189,14 @@ impl RunForm {
             None => None,
         };
         let request = request.as_ref().map(RunRequest::to_api_request);
+        let mut refusal = None;
+        if let Some(request) = request.clone().filter(|_| error.is_none()) {
+            refusal = Offer::check(visitor, request).await.refusal();
+        }
         let main = html! {
             (visitor.breadcrumbs("deployments", Some(&self.deployment.display_name)))
             div.head { div { h1 { "Run " (workflow) } } }
-            form.form method="post" data-once {
+            form.form method="post" data-once data-derives="derive" {
                 (alert(error))
                 input type="hidden" name="workflow" value=(workflow);
                 (self.parameters.html())
@@ -200,9 +206,12 @@ impl RunForm {
                 }
                 label.field { span { "Start time " span.dim { "(optional)" } } (time_field("at", fields.get("at"))) }
                 (loss_confirmation(loss.as_deref(), &visitor.id))
-                div.row {
-                    button.main { "Run " (workflow) }
-                    a.button href=(visitor.resource_url("deployments", &visitor.id)) { "Cancel" }
+                div #submit data-derived aria-live="polite" {
+                    @if let Some(reason) = &refusal { (status_line(StatusIcon::Stopped, "Unavailable.", reason)) }
+                    div.row {
+                        button.main aria-disabled=[refusal.as_ref().map(|_| "true")] { "Run " (workflow) }
+                        a.button href=(visitor.resource_url("deployments", &visitor.id)) { "Cancel" }
+                    }
                 }
                 (render_form_commands(visitor, request.as_slice()))
             }

@@ -122,7 +122,7 @@ pub(super) fn render_timeline(
             ol {
                 @for line in lines.iter().take(MAX_ROWS) {
                     @let (icon, caption) = line.status();
-                    li {
+                    li data-key={(line.instance) " " (line.operation)} {
                         div title={(line.instance) " " (line.operation)} {
                             a href={"?instance=" (encode(line.instance)) "#log"} {
                                 (icon.with_aria_label(caption))

@@ -11,8 +11,10 @@ use http::{Method, StatusCode};
 use maud::{Markup, html};
 use serde_json::json;
 
+use super::commands::render_differing_commands;
 use super::multipart::{multipart_error, read_field, read_text_field, stream_to_api};
-use crate::api::{ApiError, encode};
+use crate::api::{ApiError, ApiRequest, encode, resource_path};
+use crate::form_data::FormData;
 use crate::formatting::pluralize;
 use crate::layout::{Page, Tab};
 use crate::live::page_response;
@@ -21,6 +23,8 @@ use crate::visitor::Visitor;
 
 /// Size limit for a directory upload, which is packed in memory.
 const DIR_BYTES_MAX: usize = 64 << 20;
+/// Size limit for the form without the contents of its files.
+const NAMES_BYTES_MAX: usize = 2 << 20;
 const DEFAULT_MAIN_FILE: &str = "blueprint.yaml";
 const ARCHIVE_EXTENSIONS: [&str; 5] = [".tar.gz", ".tgz", ".tar.bz2", ".tar", ".zip"];
 
@@ -30,6 +34,8 @@ struct UploadFields {
     id: String,
     main: String,
     url: String,
+    /// The name of the selected archive or YAML file, or else the path of a file in the selected directory.
+    selected: String,
 }
 
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
@@ -55,8 +61,6 @@ fn render(visitor: &Visitor, fields: &UploadFields, error: Option<&ApiError>) ->
         } }
         div.split.near {
             div.stack {
-                // This element exists even when it is empty, so that the form keeps its position in the DOM and with it
-                // the selected file.
                 div role="alert" {
                     @if !diagnostics.is_empty() {
                         ol.stack {
@@ -69,7 +73,7 @@ fn render(visitor: &Visitor, fields: &UploadFields, error: Option<&ApiError>) ->
                         p.say { (StatusIcon::Failed.decorative()) span { (error.message) } }
                     }
                 }
-                (render_form(fields))
+                (render_form(visitor, fields))
             }
             aside.area.stack {
                 section {
@@ -80,19 +84,15 @@ fn render(visitor: &Visitor, fields: &UploadFields, error: Option<&ApiError>) ->
                         " and the files that it references. The files may be inside a single top-level directory."
                     }
                 }
-                section {
-                    h2 { "CLI equivalent" }
-                    p { code { "cfy blueprints upload " (DEFAULT_MAIN_FILE) " -b NAME" } }
-                }
             }
         }
     };
     Page::new("Upload blueprint", Tab::Blueprints, main)
 }
 
-fn render_form(fields: &UploadFields) -> Markup {
+fn render_form(visitor: &Visitor, fields: &UploadFields) -> Markup {
     html! {
-        form.form #upload method="post" enctype="multipart/form-data" {
+        form.form #upload method="post" enctype="multipart/form-data" data-derives="derive" {
             div.field {
                 label for="id" { "Name " span.dim { "(defaults to the file or directory name)" } }
                 input #id name="id" value=(fields.id) autocomplete="off";
@@ -119,7 +119,8 @@ fn render_form(fields: &UploadFields) -> Markup {
                 label for="url" { "Or the URL of an archive" }
                 input #url name="url" type="url" value=(fields.url) autocomplete="off";
             }
-            div.row { button.main { "Validate and upload" } }
+            div.row { button.main data-result="The blueprint was uploaded." { "Validate and upload" } }
+            (render_differing_commands(visitor, fields.command_request().as_slice(), &[]))
         }
     }
 }
@@ -178,6 +179,14 @@ fn highlight_token(line: &str, column: u64) -> Markup {
 
 /// Reads the form fields in order and streams the archive to the API.
 pub(super) async fn submit(visitor: Arc<Visitor>, request: Request) -> Response {
+    let content_type = request.headers().get(http::header::CONTENT_TYPE);
+    if content_type.is_some_and(|name| name.as_bytes().starts_with(b"application/x-www-form-urlencoded")) {
+        let Ok(body) = axum::body::to_bytes(request.into_body(), NAMES_BYTES_MAX).await else {
+            return StatusCode::PAYLOAD_TOO_LARGE.into_response();
+        };
+        let fields = UploadFields::without_files(&FormData(serde_urlencoded::from_bytes(&body).unwrap_or_default()));
+        return page_response(&visitor, StatusCode::OK, render(&visitor, &fields, None)).await;
+    }
     let (request, read_ahead) = ReadAhead::limit(request);
     let mut multipart = match Multipart::from_request(request, &()).await {
         Ok(multipart) => multipart,
@@ -252,12 +261,7 @@ async fn receive(
             ));
         }
         (None, url) => {
-            let (id, path) = fields.upload_target(
-                url.split('?')
-                    .next()
-                    .and_then(|url| url.rsplit('/').next())
-                    .unwrap_or_default(),
-            );
+            let (id, path) = fields.upload_target(last_segment(url));
             (
                 (id, format!("{path}&blueprint_archive_url={}", encode(url))),
                 Vec::new(),
@@ -265,6 +269,13 @@ async fn receive(
         }
     };
     visitor.api.upload(Method::PUT, &path, body.into()).await.map(|()| id)
+}
+
+fn last_segment(url: &str) -> &str {
+    url.split('?')
+        .next()
+        .and_then(|url| url.rsplit('/').next())
+        .unwrap_or_default()
 }
 
 /// Adds a file to an archive.
@@ -283,6 +294,37 @@ pub(super) fn pack_error(error: std::io::Error) -> ApiError {
 }
 
 impl UploadFields {
+    /// Reads the fields that the script sends for the command, which have names in place of files.
+    fn without_files(fields: &FormData) -> Self {
+        let selected = [fields.get("archive"), fields.get("folder")]
+            .into_iter()
+            .find(|name| !name.is_empty());
+        Self {
+            id: fields.get("id").to_owned(),
+            main: fields.get("main").to_owned(),
+            url: fields.get("url").to_owned(),
+            selected: selected.unwrap_or_default().to_owned(),
+        }
+    }
+
+    /// Returns the upload with the path that `cfy` takes in place of its content.
+    fn command_request(&self) -> Option<ApiRequest> {
+        let main = Some(self.main.as_str())
+            .filter(|main| !main.is_empty())
+            .unwrap_or(DEFAULT_MAIN_FILE);
+        let selected = self.selected.as_str();
+        let yaml_name = selected.strip_suffix(".yaml").or(selected.strip_suffix(".yml"));
+        let (name, file, main) = match (selected.split_once('/'), yaml_name, self.url.trim()) {
+            (Some((directory, _)), ..) => (directory, format!("{directory}/{main}"), None),
+            (_, Some(name), _) => (name, selected.to_owned(), None),
+            _ if !selected.is_empty() => (selected, selected.to_owned(), Some(main)),
+            (.., "") => return None,
+            (.., url) => (last_segment(url), url.to_owned(), Some(main)),
+        };
+        let path = resource_path("blueprints", &self.upload_target(name).0);
+        Some((Method::PUT, path, json!({"file": file, "application_file_name": main})))
+    }
+
     /// Returns the blueprint's ID and the API path for uploading it.
     fn upload_target(&self, file: &str) -> (String, String) {
         let file = ARCHIVE_EXTENSIONS

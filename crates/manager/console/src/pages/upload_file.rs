@@ -51,7 +51,7 @@ fn render(visitor: &Visitor, error: Option<&ApiError>) -> Page {
                 label.field { "Name" input name="id" required autocomplete="off"; }
                 label.field { "Archive" input.drop-here name="file" type="file" required; }
             }
-            div.row { button.main { (title) } }
+            div.row { button.main data-result="The upload has succeeded." { (title) } }
         }
     };
     Page::new(title, Tab::Resources, main)

@@ -120,7 +120,9 @@ async fn render(visitor: &Visitor, trial: Option<Trial<'_>>) -> Result<Page, Api
             @if shown.is_empty() { p.dim { "No matching routes." } }
             @else {
                 ul.todo {
-                    @for operation in shown { li { (render_operation(visitor, &document, operation, trial.as_ref())) } }
+                    @for operation in shown { li data-key="operation" {
+                        (render_operation(visitor, &document, operation, trial.as_ref()))
+                    } }
                 }
             }
             aside.area aria-label="Resources" {

@@ -31,6 +31,7 @@ pub(super) enum FieldKind {
 pub(crate) const PASSWORD: &str = "(password)";
 pub(crate) const LINE: &str = "(line)";
 pub(crate) const LINES: &str = "(lines)";
+pub(crate) const STRUCTURED: &str = "(structured)";
 pub(crate) const USER: &str = "(user)";
 pub(crate) const TENANT: &str = "(tenant)";
 pub(crate) const GROUP: &str = "(group)";
@@ -188,7 +189,12 @@ impl FieldKind {
 
     /// Parses the content of a form field.
     pub(super) fn parse(self, schema: &Declaration, input: &str) -> Result<Value, String> {
-        let number = || input.trim().parse::<serde_json::Number>().ok();
+        // Browsers accept a number without a digit before its point.
+        let completed = match input.trim().split_once('.') {
+            Some((sign @ ("" | "-"), fraction)) => format!("{sign}0.{fraction}"),
+            _ => input.trim().to_owned(),
+        };
+        let number = || completed.parse::<serde_json::Number>().ok();
         let (value, advice) = match self {
             Self::Integer => {
                 let integer = number().filter(|number| !number.is_f64());

@@ -3,8 +3,9 @@
 mod field_kind;
 #[cfg(test)]
 mod round_trip;
+mod yaml_view;
 
-pub(super) use self::field_kind::{GROUP, LINE, LINES, PASSWORD, TENANT, USER};
+pub(super) use self::field_kind::{GROUP, LINE, LINES, PASSWORD, STRUCTURED, TENANT, USER};
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +19,7 @@ use serde_json::{Map, Value, json};
 
 use self::field_kind::{FieldKind, describe_constraints};
 use crate::api::{ApiError, encode};
+use crate::components::digest;
 use crate::form_data::FormData;
 use crate::status_icons::StatusIcon;
 use crate::visitor::Visitor;
@@ -28,6 +30,7 @@ const PREFIX: &str = "input.";
 const SHOWN_PREFIX: &str = "shown.";
 /// A list with more possible items is entered as text.
 const MAX_CHECKBOXES: usize = 60;
+const MISSING: &str = "This field is required.";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
@@ -85,6 +88,11 @@ impl Form {
             schema.default = kept.cloned().or(default);
         }
         Self::new(declared, data_types, Purpose::Update)
+    }
+
+    /// Builds a form whose defaults are the current values of an object. Only the fields that the user changes count.
+    pub(super) fn for_edit(declared: impl IntoIterator<Item = (String, Declaration)>) -> Self {
+        Self::new(declared, &DataTypes::new(), Purpose::Update)
     }
 
     /// Builds a form for a workflow's parameters, which are keyed by name. Unlike for inputs, `null` counts as a
@@ -213,6 +221,22 @@ impl Form {
     /// Parses and validates a submission. Returns the values that differ from their defaults. If a field is invalid,
     /// attaches the error to the field and returns `None`.
     pub(super) fn parse(&mut self, form_data: &FormData) -> Option<Value> {
+        let values = self.parse_valid_fields(form_data);
+        let is_valid = self.fields.iter().all(|field| field.error.is_none());
+        if super::commands::is_derivation(form_data) {
+            self.excuse_missing_values();
+        }
+        is_valid.then_some(values)
+    }
+
+    /// A required field may still be empty while the user fills in the form.
+    fn excuse_missing_values(&mut self) {
+        for field in &mut self.fields {
+            field.error.take_if(|error| error == MISSING);
+        }
+    }
+
+    fn parse_valid_fields(&mut self, form_data: &FormData) -> Value {
         let mut values = Map::new();
         let mut objects = self.initial_objects.clone();
         let mut inputs_to_send = self.inputs_to_send.clone();
@@ -241,8 +265,7 @@ impl Form {
                 .into_iter()
                 .map(|(input, object)| (input, Value::Object(object))),
         );
-        let is_valid = self.fields.iter().all(|field| field.error.is_none());
-        is_valid.then_some(Value::Object(values))
+        Value::Object(values)
     }
 
     /// Attaches an API error to the field whose value it rejects. Returns whether the form has that field.
@@ -350,11 +373,13 @@ impl Field {
     fn render_checkboxes(&self, value: &str) -> Markup {
         let name = self.checkbox_name();
         let checked: Vec<String> = serde_json::from_str(value).unwrap_or_default();
-        html! { fieldset.field {
+        // An item that has been deleted meanwhile stays checked, because an empty list would select all others.
+        let deleted = checked.iter().filter(|item| !self.options.contains(item));
+        html! { fieldset.field data-key=(name) {
             legend { (self.label()) }
             // Without this field, a form with no checked item would not differ from one that lacks the list.
             input type="hidden" name=(name) value="";
-            div.options { @for option in &self.options { label.tick {
+            div.options { @for option in self.options.iter().chain(deleted) { label.tick {
                 input type="checkbox" id={(name) (encode(option))} name=(name) value=(option)
                     checked[checked.contains(option)];
                 (option)
@@ -367,7 +392,7 @@ impl Field {
     /// Parses and validates a submitted value. Returns `None` if the default applies.
     fn read(&self, submitted: &str) -> Result<Option<Value>, String> {
         if self.is_required && submitted.trim().is_empty() {
-            return Err("This field is required.".to_owned());
+            return Err(MISSING.to_owned());
         }
         if submitted == self.kind.format_value(self.default()) {
             return Ok(None);
@@ -395,8 +420,13 @@ impl Field {
             check_value(&self.name, &schema, &PlanValue::from(&value), None).map_err(|error| {
                 // The description of a constraint is more helpful than the name of its operator.
                 let rules = describe_constraints(&self.schema, self.kind);
-                let use_description = error.class == ErrorClass::Constraint && !rules.is_empty();
-                if use_description { rules } else { error.message }
+                let constraints = self.schema.constraints.iter();
+                let mut own_messages = constraints.filter_map(|constraint| constraint.get("error_message")?.as_str());
+                match own_messages.find(|message| error.message.contains(message)) {
+                    Some(message) => message.to_owned(),
+                    None if error.class == ErrorClass::Constraint && !rules.is_empty() => rules,
+                    None => error.message,
+                }
             })?;
         }
         Ok(Some(value))
@@ -426,11 +456,15 @@ impl Field {
         let is_required = self.is_required;
         let may_be_blank = self.is_clearable || self.default().is_null();
         let choices = Vec::from_iter(field_kind::choices(&self.schema).iter().map(field_kind::choice_text));
-        // The script keeps the content of a control while it patches a page, but replaces an element with another ID.
+        // The script keeps the content of a control while it patches a page, but replaces an element with another key.
         let is_update = self.purpose == Purpose::Update;
-        let version = is_update.then(|| format!("field-{}", digest(&json!([id, default_text, choices]).to_string())));
+        let key = if is_update {
+            digest(&json!([id, default_text, choices]).to_string())
+        } else {
+            id.clone()
+        };
         html! {
-            div.field id=[version] {
+            div.field data-key=(key) {
                 @if is_update { input type="hidden" name={(SHOWN_PREFIX) (self.name)} value=(digest(&default_text)); }
                 @if self.kind == FieldKind::Checkbox {
                     label.tick {
@@ -492,15 +526,11 @@ impl Field {
     }
 }
 
-fn digest(text: &str) -> String {
-    blake3::hash(text.as_bytes()).to_hex()[..16].to_owned()
-}
-
 /// Returns the parts of a declaration against which the blueprint language validates a value.
 fn validation_schema(declaration: &Declaration) -> PlanMap {
     let mut schema = PlanMap::new();
     for (key, name) in [("type", &declaration.type_name), ("item_type", &declaration.item_type)] {
-        if !name.is_empty() && ![LINE, LINES].contains(&name.as_str()) {
+        if !name.is_empty() && ![LINE, LINES, STRUCTURED].contains(&name.as_str()) {
             schema.insert(key, name.as_str());
         }
     }

@@ -4,15 +4,16 @@ use conclave_auth::Permission;
 use conclave_model::stored;
 use conclave_model::{CountOr, Tenant, Token, User, UserGroup};
 use http::Method;
+use jiff::tz::TimeZone;
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::form_field::{FormField, field};
-use super::{
-    ResourceForm, ResourcePage, ResourceType, action, delete, entry, form, render_optional, render_optional_time,
-};
+use super::side_form::{Entries, Requests, edit, form};
+use super::{ResourcePage, ResourceType, Sequel, action, delete, entry, render_optional, render_optional_time};
 use crate::api::{ApiRequest, resource_path};
+use crate::formatting::{entered_time_in_utc, zone_name};
 use crate::layout::Tab;
 use crate::pages::inputs::{GROUP, PASSWORD, TENANT, USER};
 use crate::status_icons::StatusIcon;
@@ -32,6 +33,7 @@ static USERS: ResourceType<User> = ResourceType {
             (_, false) => StatusIcon::Stopped.with_label("Inactive"),
             _ => StatusIcon::Active.with_label("Active"),
         }),
+        ("System role", |user, _| html! { (user.role) }),
         ("Groups", |user, _| html! { (join(data(&user.groups))) }),
         ("Last login", |user, _| render_optional_time(user.last_login_at)),
     ],
@@ -40,58 +42,65 @@ static USERS: ResourceType<User> = ResourceType {
         form(
             "Assign role",
             Permission::TenantAddUser,
-            || with_role(member_fields()),
-            |values| one(Method::PUT, "/tenants/users", values),
+            |zone| with_role(member_fields(zone)),
+            |Entries { all: values, .. }| one(Method::PUT, "/tenants/users", values),
         ),
         form(
             "Change role",
             Permission::TenantUpdateUser,
-            || with_role(member_fields()),
-            |values| one(Method::PATCH, "/tenants/users", values),
+            |zone| with_role(member_fields(zone)),
+            |Entries { all: values, .. }| one(Method::PATCH, "/tenants/users", values),
         ),
-        form("Revoke role", Permission::TenantRemoveUser, member_fields, |values| {
-            one(Method::DELETE, "/tenants/users", values)
-        }),
-        form("Set password", Permission::UserUpdate, set_password_fields, |values| {
-            let values: UserValues<'_> = stored::read(values);
-            one(
-                Method::POST,
-                &resource_path("users", values.username),
-                &json!({"password": values.password}),
-            )
-        })
-        .for_row(),
-        form("Link to provider", Permission::OidcSet, link_fields, |values| {
-            let values: UserValues<'_> = stored::read(values);
-            let path = resource_path("oidc/links", values.username);
-            one(Method::PUT, &path, &json!({"subject": values.subject}))
-        }),
+        form(
+            "Revoke role",
+            Permission::TenantRemoveUser,
+            member_fields,
+            |Entries { all: values, .. }| one(Method::DELETE, "/tenants/users", values),
+        ),
+        form(
+            "Link to provider",
+            Permission::OidcSet,
+            link_fields,
+            |Entries { all: values, .. }| {
+                let values: UserValues<'_> = stored::read(values);
+                let path = resource_path("oidc/links", values.username);
+                one(Method::PUT, &path, &json!({"subject": values.subject}))
+            },
+        ),
+    ],
+    edits: &[
+        edit(
+            "Set password",
+            set_password_fields,
+            |user, entries| Ok(vec![change_user(user, entries.changed.clone())]),
+            |user| change_user(user, json!({"password": "a sample"})),
+        ),
+        edit(
+            "Edit",
+            |user, _| vec![system_role_field(&user.role)],
+            |user, entries| Ok(vec![change_user(user, entries.changed.clone())]),
+            |user| change_user(user, json!({"role": user.role})),
+        ),
     ],
     actions: &[
-        action("Unlock", Permission::UserUnlock, "", |user: &User| {
+        action("Unlock", "Unlocked", "", |user: &User| {
             (Method::POST, resource_path("users/unlock", &user.username), json!({}))
         })
-        .offered_if(|user| user.is_locked),
+        .relevant_if(|user| user.is_locked),
         action(
             "Deactivate",
-            Permission::UserSetActivated,
+            "Deactivated",
             "The user's sessions and API tokens will end. Activating the user does not restore them.",
             |user: &User| activation(user, "deactivate"),
         )
-        .withheld_from(|user| Some(user.username.as_str()))
-        .offered_if(|user| user.active && *user.username != *"admin"),
-        action("Activate", Permission::UserSetActivated, "", |user| {
-            activation(user, "activate")
-        })
-        .offered_if(|user| !user.active),
+        .relevant_if(|user| user.active),
+        action("Activate", "Activated", "", |user| activation(user, "activate")).relevant_if(|user| !user.active),
         action(
             "Delete",
-            Permission::UserDelete,
+            "Deleted",
             "The user must not own any resources or belong to any tenant or group.",
             |user: &User| delete("users", &user.username),
-        )
-        .withheld_from(|user| Some(user.username.as_str()))
-        .offered_if(|user| *user.username != *"admin"),
+        ),
     ],
     description: "",
     summary: Some(super::role_matrix::render),
@@ -104,8 +113,9 @@ static GROUPS: ResourceType<UserGroup> = ResourceType {
     query: &[("_sort", "name"), ("_get_data", "true")],
     columns: &[
         ("Group", |group, _| html! { strong { (group.name) } }),
+        ("System role", |group, _| html! { (group.role) }),
         ("Provider group", |group, _| {
-            render_optional(group.oidc_group.as_deref())
+            html! { @for name in group.oidc_group.iter().chain(&group.ldap_dn) { p { (name) } } }
         }),
         ("Members", |group, _| html! { (join(data(&group.users))) }),
         (
@@ -117,47 +127,49 @@ static GROUPS: ResourceType<UserGroup> = ResourceType {
         form(
             "New group",
             Permission::UserGroupCreate,
-            || vec![field("group_name", "string", "Name")],
-            |values| one(Method::POST, "/user-groups", values),
+            |_| vec![field("group_name", "string", "Name")],
+            |Entries { all: values, .. }| one(Method::POST, "/user-groups", values),
         ),
         form(
             "Add member",
             Permission::UserGroupAddUser,
             group_member_fields,
-            |values| one(Method::PUT, "/user-groups/users", values),
+            |Entries { all: values, .. }| one(Method::PUT, "/user-groups/users", values),
         ),
         form(
             "Remove member",
             Permission::UserGroupRemoveUser,
             group_member_fields,
-            |values| one(Method::DELETE, "/user-groups/users", values),
+            |Entries { all: values, .. }| one(Method::DELETE, "/user-groups/users", values),
         ),
         form(
             "Assign role",
             Permission::TenantAddGroup,
-            || with_role(group_tenant_fields()),
-            |values| one(Method::PUT, "/tenants/user-groups", values),
+            |zone| with_role(group_tenant_fields(zone)),
+            |Entries { all: values, .. }| one(Method::PUT, "/tenants/user-groups", values),
+        ),
+        form(
+            "Change role",
+            Permission::TenantUpdateGroup,
+            |zone| with_role(group_tenant_fields(zone)),
+            |Entries { all: values, .. }| one(Method::PATCH, "/tenants/user-groups", values),
         ),
         form(
             "Revoke role",
             Permission::TenantRemoveGroup,
             group_tenant_fields,
-            |values| one(Method::DELETE, "/tenants/user-groups", values),
-        ),
-        form(
-            "Map to provider",
-            Permission::UserGroupUpdate,
-            mapping_fields,
-            |values| {
-                let values: GroupValues<'_> = stored::read(values);
-                let path = resource_path("user-groups", values.group_name);
-                one(Method::POST, &path, &json!({"oidc_group": values.oidc_group}))
-            },
+            |Entries { all: values, .. }| one(Method::DELETE, "/tenants/user-groups", values),
         ),
     ],
+    edits: &[edit(
+        "Edit",
+        group_fields,
+        |group, entries| Ok(vec![change_group(group, entries.cleared_as_empty())]),
+        |group| change_group(group, json!({"role": group.role})),
+    )],
     actions: &[action(
         "Delete",
-        Permission::UserGroupDelete,
+        "Deleted",
         "Members will lose the roles that this group grants.",
         |group| delete("user-groups", &group.name),
     )],
@@ -188,19 +200,19 @@ static TENANTS: ResourceType<Tenant> = ResourceType {
     forms: &[form(
         "New tenant",
         Permission::TenantCreate,
-        || vec![field("name", "string", "Name")],
-        |values| {
+        |_| vec![field("name", "string", "Name")],
+        |Entries { all: values, .. }| {
             let values: TenantValues<'_> = stored::read(values);
             one(Method::POST, &resource_path("tenants", values.name), &json!({}))
         },
     )],
+    edits: &[],
     actions: &[action(
         "Delete",
-        Permission::TenantDelete,
+        "Deleted",
         "The tenant must be empty.",
         |tenant: &Tenant| delete("tenants", &tenant.name),
-    )
-    .offered_if(|tenant| *tenant.name != *"default_tenant")],
+    )],
     description: "",
     summary: None,
 };
@@ -225,15 +237,16 @@ static TOKENS: ResourceType<Token> = ResourceType {
             }
         }),
     ],
-    forms: &[ResourceForm {
-        reveals: Some("value"),
-        ..form("New token", Permission::CreateToken, token_fields, |values| {
-            one(Method::POST, "/tokens", values)
-        })
-    }],
+    forms: &[
+        form("New token", Permission::CreateToken, token_fields, token_requests).followed_by(Sequel::Value {
+            field: "value",
+            caption: "Your new token",
+        }),
+    ],
+    edits: &[],
     actions: &[action(
         "Delete",
-        Permission::DeleteToken,
+        "Deleted",
         "Clients that use this token will lose access.",
         |token| delete("tokens", &token.id),
     )],
@@ -254,19 +267,27 @@ struct UserValues<'a> {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct GroupValues<'a> {
-    group_name: &'a str,
-    oidc_group: &'a str,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
 struct TenantValues<'a> {
     name: &'a str,
 }
 
-fn one(method: Method, path: &str, body: &Value) -> Vec<ApiRequest> {
-    vec![(method, path.to_owned(), body.clone())]
+fn one(method: Method, path: &str, body: &Value) -> Requests {
+    Ok(vec![(method, path.to_owned(), body.clone())])
+}
+
+fn change_user(user: &User, body: Value) -> ApiRequest {
+    (Method::POST, resource_path("users", &user.username), body)
+}
+
+fn change_group(group: &UserGroup, body: Value) -> ApiRequest {
+    (Method::POST, resource_path("user-groups", &group.name), body)
+}
+
+fn system_role_field(current: &str) -> FormField {
+    field("role", "string", "System role")
+        .with_constraint("valid_values", ["default", "sys_admin"])
+        .with_default(current)
+        .with_hint("The role sys_admin has full access to all tenants.")
 }
 
 fn activation(user: &User, action: &str) -> ApiRequest {
@@ -281,18 +302,15 @@ fn password_field() -> FormField {
     field("password", PASSWORD, "Password").with_constraint("min_length", 5)
 }
 
-fn set_password_fields() -> Vec<FormField> {
-    vec![
-        field("username", USER, "User"),
-        password_field().with_hint("A new password ends the user's sessions and API tokens."),
-    ]
+fn set_password_fields(_: &User, _: &TimeZone) -> Vec<FormField> {
+    vec![password_field().with_hint("A new password ends the user's sessions and API tokens.")]
 }
 
 fn role_field() -> FormField {
     field("role", "string", "Role").with_constraint("valid_values", ["viewer", "operations", "user", "manager"])
 }
 
-fn new_user_fields() -> Vec<FormField> {
+fn new_user_fields(_: &TimeZone) -> Vec<FormField> {
     vec![
         field("username", "string", "Username"),
         password_field(),
@@ -309,8 +327,8 @@ fn new_user_fields() -> Vec<FormField> {
     ]
 }
 
-fn new_user_requests(values: &Value) -> Vec<ApiRequest> {
-    let values: UserValues<'_> = stored::read(values);
+fn new_user_requests(entries: &Entries<'_>) -> Requests {
+    let values: UserValues<'_> = stored::read(&entries.all);
     let user = json!({
         "username": values.username,
         "password": values.password,
@@ -326,13 +344,13 @@ fn new_user_requests(values: &Value) -> Vec<ApiRequest> {
     let assignment = values
         .tenant_name
         .map(|tenant| (Method::PUT, "/tenants/users".to_owned(), member(tenant)));
-    one(Method::PUT, "/users", &user)
+    Ok([(Method::PUT, "/users".to_owned(), user)]
         .into_iter()
         .chain(assignment)
-        .collect()
+        .collect())
 }
 
-fn link_fields() -> Vec<FormField> {
+fn link_fields(_: &TimeZone) -> Vec<FormField> {
     vec![
         field("username", USER, "User"),
         field("subject", "string", "Subject")
@@ -340,21 +358,30 @@ fn link_fields() -> Vec<FormField> {
     ]
 }
 
-fn mapping_fields() -> Vec<FormField> {
+fn group_fields(group: &UserGroup, _: &TimeZone) -> Vec<FormField> {
     vec![
-        field("group_name", GROUP, "Group"),
+        system_role_field(&group.role),
         field("oidc_group", "string", "Provider group")
             .optional()
+            .with_default(group.oidc_group.clone())
             .with_hint("Its members join this group at each single sign-on. Leave it empty to remove the mapping."),
     ]
 }
 
-fn token_fields() -> Vec<FormField> {
+fn token_requests(entries: &Entries<'_>) -> Requests {
+    let mut body = entries.all.clone();
+    if let Some(expiry) = entries.all["expiration_date"].as_str() {
+        body["expiration_date"] = entered_time_in_utc(expiry, entries.zone)?.into();
+    }
+    one(Method::POST, "/tokens", &body)
+}
+
+fn token_fields(zone: &TimeZone) -> Vec<FormField> {
     vec![
         field("description", "string", "Description"),
         field("expiration_date", "string", "Expiry")
             .optional()
-            .with_hint("For example, +30d or 2030-01-31 22:00 (UTC)."),
+            .with_hint(&format!("For example, +30d or 2030-01-31 22:00 ({}).", zone_name(zone))),
         field("tenant_name", TENANT, "Tenant")
             .optional()
             .with_hint("Limits the token to this tenant. Without a tenant, the token has all your rights."),
@@ -364,15 +391,15 @@ fn token_fields() -> Vec<FormField> {
     ]
 }
 
-fn member_fields() -> Vec<FormField> {
+fn member_fields(_: &TimeZone) -> Vec<FormField> {
     vec![field("username", USER, "User"), field("tenant_name", TENANT, "Tenant")]
 }
 
-fn group_member_fields() -> Vec<FormField> {
+fn group_member_fields(_: &TimeZone) -> Vec<FormField> {
     vec![field("group_name", GROUP, "Group"), field("username", USER, "User")]
 }
 
-fn group_tenant_fields() -> Vec<FormField> {
+fn group_tenant_fields(_: &TimeZone) -> Vec<FormField> {
     vec![
         field("group_name", GROUP, "Group"),
         field("tenant_name", TENANT, "Tenant"),

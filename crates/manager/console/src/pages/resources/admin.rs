@@ -2,7 +2,7 @@
 
 use conclave_auth::Permission;
 use conclave_model::stored::{self, StepAction, UpdateStep};
-use conclave_model::{Agent, ArchiveStatus, Backup, DeploymentUpdate, LogBundle, Snapshot, Time};
+use conclave_model::{Agent, ArchiveStatus, Backup, DeploymentUpdate, ExecutionGroup, LogBundle, Snapshot, Time};
 use conclave_types::format_size;
 use http::Method;
 use maud::{Markup, html};
@@ -10,13 +10,48 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::form_field::field;
-use super::{ResourcePage, ResourceType, action, delete, entry, form, render_optional, render_optional_time};
+use super::side_form::{Entries, form};
+use super::{
+    ResourcePage, ResourceType, Sequel, action, delete, entry, render_creator, render_optional, render_optional_time,
+};
 use crate::api::{encode, resource_path};
-use crate::formatting::{capitalize, render_time};
+use crate::formatting::{capitalize, format_number, render_time};
 use crate::layout::Tab;
-use crate::status_icons::StatusIcon;
+use crate::status_icons::{StatusIcon, plain_execution_status};
 
-pub(super) static PAGES: &[&dyn ResourcePage] = &[&UPDATES, &AGENTS, &SNAPSHOTS, &BACKUPS, &LOG_BUNDLES];
+pub(super) static PAGES: &[&dyn ResourcePage] = &[&BULK_RUNS, &UPDATES, &AGENTS, &SNAPSHOTS, &BACKUPS, &LOG_BUNDLES];
+
+static BULK_RUNS: ResourceType<ExecutionGroup> = ResourceType {
+    entry: entry(
+        "/execution-groups",
+        "Bulk runs",
+        Tab::Resources,
+        Permission::ExecutionGroupList,
+    ),
+    singular: "bulk run",
+    keys: |group| vec![("id", group.id.to_string())],
+    query: &[("_sort", "-created_at")],
+    columns: &[
+        ("Workflow", |group, visitor| {
+            html! { a href={(visitor.page_url("/executions?group=")) (group.id)} { (group.workflow_id) } }
+        }),
+        ("Status", |group, _| {
+            let (icon, caption) = plain_execution_status(group.status);
+            icon.with_label(caption)
+        }),
+        (
+            "Executions",
+            |group, _| html! { (format_number(group.execution_ids.len())) },
+        ),
+        ("Started", |group, _| render_time(group.created_at.0)),
+        ("Started by", |group, _| render_creator(&group.owner)),
+    ],
+    forms: &[],
+    edits: &[],
+    actions: &[],
+    description: "A bulk run starts one workflow on several deployments. Select them in the list of deployments.",
+    summary: None,
+};
 
 static UPDATES: ResourceType<DeploymentUpdate> = ResourceType {
     entry: entry(
@@ -57,6 +92,7 @@ static UPDATES: ResourceType<DeploymentUpdate> = ResourceType {
         ("Started", |update, _| render_time(update.created_at.0)),
     ],
     forms: &[],
+    edits: &[],
     actions: &[],
     description: "An update applies a new blueprint or new inputs to a running deployment. \
                   Start one from the deployment's page.",
@@ -98,6 +134,7 @@ static AGENTS: ResourceType<Agent> = ResourceType {
         ("Version", |agent, _| render_optional(agent.version.as_deref())),
     ],
     forms: &[],
+    edits: &[],
     actions: &[],
     description: "An agent is installed with each host and runs operations on it.",
     summary: None,
@@ -126,25 +163,23 @@ static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
     forms: &[form(
         "New snapshot",
         Permission::SnapshotCreate,
-        || {
+        |_| {
             vec![
                 field("id", "string", "Name"),
                 field("without_logs", "boolean", "Exclude logs").with_default(false),
             ]
         },
-        |values| {
+        |Entries { all: values, .. }| {
             let values: ArchiveValues<'_> = stored::read(values);
-            vec![(
-                Method::PUT,
-                resource_path("snapshots", values.id),
-                json!({"include_logs": !values.without_logs}),
-            )]
+            let body = json!({"include_logs": !values.without_logs});
+            Ok(vec![(Method::PUT, resource_path("snapshots", values.id), body)])
         },
     )],
+    edits: &[],
     actions: &[
         action(
             "Restore",
-            Permission::SnapshotRestore,
+            "Began to restore",
             "This replaces all data in all tenants, including users and passwords. Later changes are lost.",
             |snapshot: &Snapshot| {
                 (
@@ -154,16 +189,18 @@ static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
                 )
             },
         )
-        .offered_if(|snapshot| is_complete(&snapshot.status)),
+        .followed_by(Sequel::Execution),
         action(
             "Delete",
-            Permission::SnapshotDelete,
+            "Deleted",
             "The snapshot will be permanently deleted.",
             |snapshot| delete("snapshots", &snapshot.id),
         ),
     ],
     description: "A snapshot is a restorable export of all manager data. Only the admin user can restore one.",
-    summary: None,
+    summary: Some(|_, visitor, _| {
+        html! { p.told { a href=(visitor.page_url("/executions?workflow=restore_snapshot")) { "Results of restores" } } }
+    }),
 };
 
 static BACKUPS: ResourceType<Backup> = ResourceType {
@@ -185,8 +222,9 @@ static BACKUPS: ResourceType<Backup> = ResourceType {
         }),
     ],
     forms: &[],
+    edits: &[],
     actions: &[],
-    description: "To back up the database, set backup.target on each node and run conclave backup create.",
+    description: "To back up the cluster, run conclave backup configure on any node.",
     summary: None,
 };
 
@@ -213,15 +251,16 @@ static LOG_BUNDLES: ResourceType<LogBundle> = ResourceType {
     forms: &[form(
         "New log bundle",
         Permission::LogBundleCreate,
-        || vec![field("id", "string", "Name")],
-        |values| {
+        |_| vec![field("id", "string", "Name")],
+        |Entries { all: values, .. }| {
             let values: ArchiveValues<'_> = stored::read(values);
-            vec![(Method::PUT, resource_path("log-bundles", values.id), json!({}))]
+            Ok(vec![(Method::PUT, resource_path("log-bundles", values.id), json!({}))])
         },
     )],
+    edits: &[],
     actions: &[action(
         "Delete",
-        Permission::LogBundleDelete,
+        "Deleted",
         "The bundle will be deleted. The logs on the nodes will be kept.",
         |bundle| delete("log-bundles", &bundle.id),
     )],

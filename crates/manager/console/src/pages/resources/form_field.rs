@@ -31,8 +31,9 @@ impl FormField {
         self
     }
 
+    /// Null stands for no default.
     pub(super) fn with_default(mut self, default: impl Into<Value>) -> Self {
-        self.declaration.default = Some(default.into());
+        self.declaration.default = Some(default.into()).filter(|default| !default.is_null());
         self
     }
 

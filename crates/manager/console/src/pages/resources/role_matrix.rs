@@ -69,7 +69,7 @@ pub(super) fn render(users: &[User], visitor: &Visitor, permissions: &Permission
         }
         div.scroll tabindex="0" role="region" aria-labelledby="matrix" { table.matrix {
             thead { tr { th { "User" } @for tenant in &tenants { th scope="col" { (tenant) } } } }
-            tbody { @for user in users { tr {
+            tbody { @for user in users { tr data-key=(user.username) {
                 th scope="row" { (user.username) }
                 @for tenant in &tenants { td { (render_cell(user, tenant, permissions)) } }
             } } }

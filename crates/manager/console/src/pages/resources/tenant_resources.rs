@@ -1,26 +1,24 @@
-//! Pages for the resources that blueprints and deployments use: plugins, secrets, sites, schedules and deployment
-//! groups.
+//! Pages for the resources that blueprints and deployments use: plugins, secrets, sites and deployment groups.
 
 use conclave_auth::Permission;
 use conclave_model::stored;
-use conclave_model::{DeploymentGroup, InstallationState, Plugin, Schedule, Secret, Site};
+use conclave_model::{DeploymentGroup, InstallationState, Plugin, Secret, Site};
 use http::Method;
+use jiff::tz::TimeZone;
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::form_field::{FormField, field};
-use super::{
-    ResourcePage, ResourceType, RowAction, action, delete, entry, form, render_creator, render_optional,
-    render_optional_time,
-};
+use super::side_form::{edit, form};
+use super::{ResourcePage, ResourceType, Sequel, action, delete, entry, render_creator, render_optional};
 use crate::api::{ApiRequest, encode, resource_path};
 use crate::formatting::{capitalize, pluralize, render_time};
 use crate::layout::Tab;
+use crate::pages::inputs::STRUCTURED;
 use crate::status_icons::StatusIcon;
-use crate::value_text::Syntax;
 
-pub(super) static PAGES: &[&dyn ResourcePage] = &[&PLUGINS, &SECRETS, &SITES, &SCHEDULES, &GROUPS];
+pub(super) static PAGES: &[&dyn ResourcePage] = &[&PLUGINS, &SECRETS, &SITES, &GROUPS];
 
 static PLUGINS: ResourceType<Plugin> = ResourceType {
     entry: entry("/plugins", "Plugins", Tab::Resources, Permission::PluginList),
@@ -40,9 +38,10 @@ static PLUGINS: ResourceType<Plugin> = ResourceType {
         ("Created by", |plugin, _| render_creator(&plugin.owner)),
     ],
     forms: &[],
+    edits: &[],
     actions: &[action(
         "Delete",
-        Permission::PluginDelete,
+        "Deleted",
         "Blueprints that import this plugin will fail to upload.",
         |plugin| delete("plugins", &plugin.id.to_string()),
     )],
@@ -72,46 +71,39 @@ static SECRETS: ResourceType<Secret> = ResourceType {
         ("Updated", |secret, _| render_time(secret.updated_at.0)),
         ("Created by", |secret, _| render_creator(&secret.owner)),
     ],
-    forms: &[
-        form("New secret", Permission::SecretCreate, new_secret_fields, |values| {
-            let values: SecretValues<'_> = stored::read(values);
-            vec![(
-                Method::PUT,
-                resource_path("secrets", values.key),
-                json!({"value": values.value, "is_hidden_value": values.is_hidden_value}),
-            )]
-        }),
-        form(
-            "Change value",
-            Permission::SecretUpdate,
-            changed_secret_fields,
-            |values| {
-                let values: SecretValues<'_> = stored::read(values);
-                // The secret's schema rejects a text that does not parse.
-                let structured = Syntax::Structured
-                    .parse(values.value)
-                    .ok()
-                    .filter(|_| values.is_structured);
-                vec![(
-                    Method::PATCH,
-                    resource_path("secrets", values.key),
-                    json!({"value": structured.unwrap_or_else(|| values.value.into())}),
-                )]
-            },
-        )
-        .for_row(),
-    ],
-    actions: &[
-        RowAction {
-            reveals: Some("value"),
-            reserved_for: |secret| secret.is_hidden_value.then_some(&secret.owner),
-            ..action("Show", Permission::SecretGet, "", |secret: &Secret| {
-                (Method::GET, resource_path("secrets", &secret.key), Value::Null)
-            })
+    forms: &[form(
+        "New secret",
+        Permission::SecretCreate,
+        new_secret_fields,
+        |entries| {
+            let values: SecretValues<'_> = stored::read(&entries.all);
+            let body = json!({"value": values.value, "is_hidden_value": values.is_hidden_value});
+            Ok(vec![(Method::PUT, resource_path("secrets", values.key), body)])
         },
+    )],
+    edits: &[edit(
+        "Change value",
+        changed_secret_fields,
+        |secret, entries| Ok(vec![change_secret(secret, entries.changed.clone())]),
+        |secret| change_secret(secret, json!({"value": "a sample"})),
+    )
+    .adapted_for_cfy(|secret: &Secret, body| {
+        // `cfy` reads the value of a secret that has a schema as JSON.
+        if let Some(value) = body.get_mut("value").filter(|_| !secret.schema.is_null()) {
+            *value = value.to_string().into();
+        }
+    })],
+    actions: &[
+        action("Show", "Showing", "", |secret: &Secret| {
+            (Method::GET, resource_path("secrets", &secret.key), Value::Null)
+        })
+        .followed_by(Sequel::Value {
+            field: "value",
+            caption: "",
+        }),
         action(
             "Delete",
-            Permission::SecretDelete,
+            "Deleted",
             "Deployments that use this secret will fail.",
             |secret| delete("secrets", &secret.key),
         ),
@@ -138,93 +130,30 @@ static SITES: ResourceType<Site> = ResourceType {
         ),
         ("Created by", |site, _| render_creator(&site.owner)),
     ],
-    forms: &[form("New site", Permission::SiteCreate, site_fields, |values| {
-        let values: SiteValues<'_> = stored::read(values);
-        vec![(
+    forms: &[form("New site", Permission::SiteCreate, site_fields, |entries| {
+        let values: SiteValues<'_> = stored::read(&entries.all);
+        Ok(vec![(
             Method::PUT,
             resource_path("sites", values.name),
             json!({"location": values.location}),
-        )]
+        )])
     })],
+    edits: &[edit(
+        "Edit",
+        |site, _| {
+            let name = field("new_name", "string", "Name").with_default(site.name.as_str());
+            vec![name, location_field().with_default(site.location.clone())]
+        },
+        |site, entries| Ok(vec![change_site(site, entries.cleared_as_empty())]),
+        |site| change_site(site, json!({"location": site.location.as_deref().unwrap_or_default()})),
+    )],
     actions: &[action(
         "Delete",
-        Permission::SiteDelete,
+        "Deleted",
         "The site's deployments will be kept, without a site.",
         |site| delete("sites", &site.name),
     )],
     description: "Use sites to group deployments by location.",
-    summary: None,
-};
-
-static SCHEDULES: ResourceType<Schedule> = ResourceType {
-    entry: entry(
-        "/execution-schedules",
-        "Schedules",
-        Tab::Resources,
-        Permission::ExecutionScheduleList,
-    ),
-    singular: "schedule",
-    keys: |schedule| {
-        vec![
-            ("id", schedule.id.to_string()),
-            ("deployment_id", schedule.deployment_id.to_string()),
-        ]
-    },
-    query: &[("_sort", "next_occurrence")],
-    columns: &[
-        ("Schedule", |schedule, _| html! { strong { (schedule.id) } }),
-        ("Workflow", |schedule, _| html! { (schedule.workflow_id) }),
-        ("Deployment", |schedule, visitor| {
-            html! {
-                a.plain href=(visitor.resource_url("deployments", &schedule.deployment_id)) { (schedule.deployment_id) }
-            }
-        }),
-        ("Next run", |schedule, _| {
-            if schedule.enabled {
-                render_optional_time(schedule.next_occurrence)
-            } else {
-                StatusIcon::Stopped.with_label("Paused")
-            }
-        }),
-        ("Last run", |schedule, _| match &schedule.latest_error {
-            Some(error) => StatusIcon::Failed.with_label(error),
-            None => html! { @if let Some(status) = schedule.latest_execution_status { (status) } },
-        }),
-        ("Created by", |schedule, _| render_creator(&schedule.owner)),
-    ],
-    forms: &[form(
-        "New schedule",
-        Permission::ExecutionScheduleCreate,
-        schedule_fields,
-        |values| {
-            let values: ScheduleValues<'_> = stored::read(values);
-            let body = json!({
-                "workflow_id": values.workflow_id,
-                "parameters": values.parameters,
-                "since": values.since,
-                "recurrence": values.recurrence,
-                "count": values.recurrence.is_none().then_some(1),
-            });
-            vec![(Method::PUT, schedule_path(values.id, values.deployment_id), body)]
-        },
-    )],
-    actions: &[
-        action("Pause", Permission::ExecutionScheduleCreate, "", |schedule| {
-            change_schedule(Method::PATCH, schedule, json!({"enabled": false}))
-        })
-        .offered_if(|schedule| schedule.enabled),
-        action("Resume", Permission::ExecutionScheduleCreate, "", |schedule| {
-            change_schedule(Method::PATCH, schedule, json!({"enabled": true}))
-        })
-        .offered_if(|schedule| !schedule.enabled),
-        action(
-            "Delete",
-            Permission::ExecutionScheduleCreate,
-            "Future runs will not start.",
-            |schedule| change_schedule(Method::DELETE, schedule, json!({})),
-        ),
-    ],
-    description: "A schedule starts a workflow automatically, once or at regular intervals.",
     summary: None,
 };
 
@@ -251,9 +180,10 @@ static GROUPS: ResourceType<DeploymentGroup> = ResourceType {
         ("Created by", |group, _| render_creator(&group.owner)),
     ],
     forms: &[],
+    edits: &[],
     actions: &[action(
         "Delete",
-        Permission::DeploymentGroupDelete,
+        "Deleted",
         "The group's deployments will be kept.",
         |group| delete("deployment-groups", &group.id),
     )],
@@ -267,28 +197,38 @@ struct SecretValues<'a> {
     key: &'a str,
     value: &'a str,
     is_hidden_value: bool,
-    is_structured: bool,
 }
 
-fn secret_fields() -> Vec<FormField> {
-    vec![field("key", "string", "Name"), field("value", "textarea", "Value")]
+fn hidden_field(is_hidden: bool) -> FormField {
+    field(
+        "is_hidden_value",
+        "boolean",
+        "Hide the value from other users, except managers",
+    )
+    .with_default(is_hidden)
+    .with_hint("Otherwise every member of the tenant who may upload code can read it.")
 }
 
-fn changed_secret_fields() -> Vec<FormField> {
-    let label = "Read the value as YAML or JSON, for a secret that is a list, dictionary, number or boolean";
-    let mut fields = secret_fields();
-    fields.push(field("is_structured", "boolean", label).with_default(false));
-    fields
+fn new_secret_fields(_: &TimeZone) -> Vec<FormField> {
+    vec![
+        field("key", "string", "Name"),
+        field("value", "textarea", "Value"),
+        hidden_field(false),
+    ]
 }
 
-fn new_secret_fields() -> Vec<FormField> {
-    let label = "Hide the value from other users, except managers";
-    let is_hidden = field("is_hidden_value", "boolean", label)
-        .with_default(false)
-        .with_hint("Otherwise every member of the tenant who may upload code can read it.");
-    let mut fields = secret_fields();
-    fields.push(is_hidden);
-    fields
+/// The secret's schema decides whether its value is text.
+fn changed_secret_fields(secret: &Secret, _: &TimeZone) -> Vec<FormField> {
+    let is_text = secret.schema.is_null() || secret.schema["type"] == "string";
+    let value = field("value", if is_text { "textarea" } else { STRUCTURED }, "Value");
+    vec![
+        value.optional().with_hint("Leave it empty to keep the value."),
+        hidden_field(secret.is_hidden_value),
+    ]
+}
+
+fn change_secret(secret: &Secret, body: Value) -> ApiRequest {
+    (Method::PATCH, resource_path("secrets", &secret.key), body)
 }
 
 #[derive(Default, Deserialize)]
@@ -298,52 +238,18 @@ struct SiteValues<'a> {
     location: Option<&'a str>,
 }
 
-fn site_fields() -> Vec<FormField> {
-    vec![
-        field("name", "string", "Name"),
-        field("location", "string", "Location")
-            .optional()
-            .with_hint("Latitude and longitude, for example 52.52, 13.40"),
-    ]
+fn location_field() -> FormField {
+    field("location", "string", "Location")
+        .optional()
+        .with_hint("Latitude and longitude, for example 52.52, 13.40")
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ScheduleValues<'a> {
-    id: &'a str,
-    deployment_id: &'a str,
-    workflow_id: &'a str,
-    parameters: Value,
-    since: &'a str,
-    recurrence: Option<&'a str>,
+fn site_fields(_: &TimeZone) -> Vec<FormField> {
+    vec![field("name", "string", "Name"), location_field()]
 }
 
-fn schedule_fields() -> Vec<FormField> {
-    vec![
-        field("id", "string", "Name"),
-        field("deployment_id", "deployment_id", "Deployment"),
-        field("workflow_id", "string", "Workflow")
-            .with_hint("It runs without a confirmation, even if it deletes instances, as uninstall does."),
-        field("parameters", "dict", "Parameters")
-            .optional()
-            .with_hint("For example, {scalable_entity_name: web, delta: 1}."),
-        field("since", "string", "Start time").with_hint("For example, 2027-01-31 22:00 (UTC) or +2h"),
-        field("recurrence", "string", "Repeat every")
-            .optional()
-            .with_hint("For example, 15 minutes or 1 day. Leave empty to run once."),
-    ]
-}
-
-fn schedule_path(id: &str, deployment: &str) -> String {
-    format!(
-        "{}?deployment_id={}",
-        resource_path("execution-schedules", id),
-        encode(deployment)
-    )
-}
-
-fn change_schedule(method: Method, schedule: &Schedule, body: Value) -> ApiRequest {
-    (method, schedule_path(&schedule.id, &schedule.deployment_id), body)
+fn change_site(site: &Site, body: Value) -> ApiRequest {
+    (Method::POST, resource_path("sites", &site.name), body)
 }
 
 /// Renders a plugin's installation state across the managers. A failure takes precedence.

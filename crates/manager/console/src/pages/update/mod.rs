@@ -242,7 +242,7 @@ impl UpdateForm {
                 @if let Some(preview) = preview { (render_summary(preview)) }
                 p.dim { "No changes have been applied. The preview refreshes when you change an input or option." }
             } }
-            form.split #update method="post" data-preview {
+            form.split #update method="post" data-derives="preview" {
                 div.stack {
                     section.form aria-labelledby="overrides" {
                         h2 #overrides { "Blueprint and inputs" }
@@ -250,7 +250,7 @@ impl UpdateForm {
                         label.field {
                             "New blueprint"
                             select name="blueprint_id" {
-                                @for id in &self.blueprints { option selected[*id == self.blueprint] { (id) } }
+                                @for id in &self.blueprints { option value=(id) selected[*id == self.blueprint] { (id) } }
                             }
                             small { "Current: " (self.deployment.blueprint_id) }
                         }
@@ -458,7 +458,9 @@ fn render_confirmation(visitor: &Visitor, preview: &Preview) -> Markup {
             @if at_risk > 0 { "Up to " (pluralize(at_risk, "instance")) " may be deleted, as listed. " }
             span.dim { "A failed or cancelled update is rolled back, but deleted data is not restored." }
         }
-        @if removed + reinstalled + at_risk > 0 { (confirmation_field(&visitor.id)) }
+        @if removed + reinstalled + at_risk > 0 {
+            (confirmation_field(&visitor.id, &preview.fingerprint))
+        }
         div.row { button.main.danger[removed > 0] name="then" value="apply" {
             @if removed > 0 { "Remove " (pluralize(removed, "instance")) " and update" } @else { "Update" }
         } }
