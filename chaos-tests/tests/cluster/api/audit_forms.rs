@@ -25,7 +25,8 @@ const FORMS: &[(&str, &str, &str)] = &[
     ("/users", "new=Assign role&input.username=ada&input.tenant_name=shop&input.role=user", "assign role"),
     ("/users", "new=Change role&input.username=ada&input.tenant_name=shop&input.role=viewer", "change role"),
     ("/users", "new=Revoke role&input.username=ada&input.tenant_name=shop", "revoke role"),
-    ("/users", "new=Set password&input.username=ada&input.password=long-enough", "change password"),
+    ("/users", "new=Set password&of=username=ada&input.password=long-enough", "change password"),
+    ("/users", "new=Edit&of=username=ada&input.role=sys_admin", "change system role"),
     ("/users", "new=Link to provider&input.username=ada&input.subject=1", "link single sign-on account"),
     ("/users", "action=Unlock&of=username=ada", "unlock user"),
     ("/users", "action=Deactivate&of=username=ada", "deactivate user"),
@@ -35,8 +36,10 @@ const FORMS: &[(&str, &str, &str)] = &[
     ("/user-groups", "new=Remove member&input.group_name=team&input.username=ada", "remove member"),
     ("/user-groups", "new=Assign role&input.group_name=team&input.tenant_name=shop&input.role=user",
         "assign group role"),
+    ("/user-groups", "new=Change role&input.group_name=team&input.tenant_name=shop&input.role=viewer",
+        "change group role"),
     ("/user-groups", "new=Revoke role&input.group_name=team&input.tenant_name=shop", "revoke group role"),
-    ("/user-groups", "new=Map to provider&input.group_name=team&input.oidc_group=staff", "update group"),
+    ("/user-groups", "new=Edit&of=name=team&input.oidc_group=staff", "update group"),
     ("/user-groups", "action=Delete&of=name=team", "delete group"),
     ("/users", "action=Delete&of=username=ada", "delete user"),
     ("/tenants", "action=Delete&of=name=shop", "delete tenant"),
@@ -45,13 +48,15 @@ const FORMS: &[(&str, &str, &str)] = &[
     ("/cli", "", "create token"),
     ("/password", "current=wrong&password=long-enough&repeated=long-enough", "change password"),
     ("/secrets", "new=New secret&input.key=pin&input.value=1234", "create secret"),
-    ("/secrets", "new=Change value&input.key=pin&input.value=4321", "update secret"),
+    ("/secrets", "new=Change value&of=key=pin&input.value=4321", "update secret"),
     ("/secrets", "action=Show&of=key=pin", "read secret value"),
     ("/secrets", "action=Delete&of=key=pin", "delete secret"),
     ("/sites", "new=New site&input.name=rome", "create site"),
+    ("/sites", "new=Edit&of=name=rome&input.location=41.9,12.5", "update site"),
     ("/sites", "action=Delete&of=name=rome", "delete site"),
     // The egress filter rejects this address, so nothing is sent.
     ("/webhooks", "new=New webhook&input.name=chat&input.url=http://127.0.0.1:1/", "save webhook"),
+    ("/webhooks", "new=Edit&of=name=chat&input.format=slack", "update webhook"),
     ("/webhooks", "action=Send test&of=name=chat", "test webhook"),
     ("/webhooks", "action=Delete&of=name=chat", "delete webhook"),
     ("/upload", "UPLOAD", "upload blueprint"),
@@ -64,12 +69,13 @@ const FORMS: &[(&str, &str, &str)] = &[
     ("/deployments/app/update", "", "preview deployment update"),
     ("/execution-schedules", "new=New schedule&input.id=later&input.deployment_id=app&input.workflow_id=install\
         &input.since=2099-01-01 00:00", "create schedule"),
+    ("/execution-schedules", "new=Edit&of=id=later%26deployment_id=app&input.slip=5", "update schedule"),
     ("/execution-schedules", "action=Pause&of=id=later%26deployment_id=app", "pause schedule"),
     ("/execution-schedules", "action=Resume&of=id=later%26deployment_id=app", "resume schedule"),
     ("/execution-schedules", "action=Delete&of=id=later%26deployment_id=app", "delete schedule"),
     ("/deployment-groups", "action=Delete&of=id=all", "delete deployment group"),
     ("/deployments/app/run", "workflow=install", "start execution"),
-    ("/bulk", "workflow=install&on.app=on", "start execution group"),
+    ("/bulk", "workflow=install&on.app=on&confirmation=1", "start execution group"),
     ("/executions", "group=MISSING", "cancel execution group"),
     ("/executions/MISSING", "action=kill", "kill execution"),
     ("/deployments/missing", "action=Delete", "delete deployment"),
@@ -85,6 +91,7 @@ const FORMS: &[(&str, &str, &str)] = &[
     ("/cluster", "action=Make active&of=missing", "make node active"),
     ("/cluster", "action=Drain&of=missing", "drain node"),
     ("/cluster", "action=Undrain&of=missing", "undrain node"),
+    ("/cluster", "action=Restart&of=missing", "restart node"),
     ("/cluster", "action=Remove&of=missing", "remove node"),
     ("/cluster", "action=Enter maintenance mode", "enter maintenance mode"),
     ("/cluster", "action=End maintenance mode", "end maintenance mode"),
@@ -129,7 +136,7 @@ fn audit_test_lists_every_form_of_the_console() {
         let source = std::fs::read_to_string(file.unwrap().path()).unwrap();
         for resource in source.split("entry: entry(").skip(1) {
             let path = leading_literal(resource).unwrap();
-            for (constructor, field) in [("form(", "new"), ("action(", "action")] {
+            for (constructor, field) in [("form(", "new"), ("edit(", "new"), ("action(", "action")] {
                 for label in resource.split(constructor).skip(1).filter_map(leading_literal) {
                     let button = format!("{field}={label}&");
                     labels += 1;

@@ -84,6 +84,38 @@ impl Browser {
         self.run("await page.selectOption(a, b)", &[selector, value]);
     }
 
+    /// Fills in a field of any kind. A checkbox takes `true` or `false`.
+    pub(crate) fn enter(&self, name: &str, text: &str) {
+        let code = "const field = page.locator(`main [name='${a}']:not([type=hidden])`).first();
+            const type = await field.evaluate(({ type }) => type);
+            if (type === 'checkbox') await field.setChecked(b === 'true');
+            else await (type === 'select-one' ? field.selectOption(b) : field.fill(b));";
+        self.run(code, &[name, text]);
+    }
+
+    /// Waits until the page has applied a live update with everything that is stored now.
+    pub(crate) fn await_live_update(&self) {
+        let code = "await page.evaluate(() => {
+                if (document.body.dataset.shown === 'still') return;
+                document.body.dataset.shown = '';
+                dispatchEvent(new Event('pagereplaced'));
+            });
+            await page.locator('body:not([data-shown=\"\"])').waitFor();";
+        self.run(code, &[]);
+    }
+
+    /// Cuts the browser off from the page's node, and waits until the page has moved and has its forms back.
+    pub(crate) fn lose_node(&self) {
+        let code = "const { origin } = new URL(page.url());
+            await page.route(`${origin}/**`, (route) => route.abort());
+            await page.evaluate(() => dispatchEvent(new Event('pagereplaced')));
+            await shows('#notice', 'Connected to node');
+            await page.waitForLoadState();
+            await page.unrouteAll();
+            await page.locator('main:not(:has(form[inert], form[aria-busy]))').waitFor();";
+        self.run(code, &[]);
+    }
+
     /// Clicks a link, and returns the start of the file that it downloads.
     pub(crate) fn download(&self, selector: &str) -> String {
         let code = "const [file] = await Promise.all([page.waitForEvent('download'), page.click(a)]);

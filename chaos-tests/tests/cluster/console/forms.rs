@@ -60,7 +60,7 @@ async fn blueprint_is_validated_uploaded_and_installed_by_keyboard() {
     });
     browser.fill("#id", "greeter");
     browser.choose_file("#archive", &invalid);
-    browser.press("#upload button");
+    browser.press("#upload .main");
     browser.wait_for_text(".head", "Validation failed");
     browser.wait_for_text(".source .at mark", "hello.nodes.Pag");
     browser.wait_for_text(".fault p", "hello.nodes.Page");
@@ -75,7 +75,9 @@ async fn blueprint_is_validated_uploaded_and_installed_by_keyboard() {
         text.replace("inputs:\n  greeting:", &format!("{more}  greeting:"))
     });
     browser.choose_file("#folder", valid.trim_end_matches(".tar.gz"));
-    browser.press("#upload button");
+    browser.press("#upload .commands summary");
+    browser.wait_for_text("#commands", "cfy blueprints upload right/blueprint.yaml -b greeter");
+    browser.press("#upload .main");
     browser.wait_for_text("h1", "greeter");
     browser.wait_for_text(".plan", "folder");
     browser.press("a.main");
@@ -176,7 +178,8 @@ async fn blueprint_is_validated_uploaded_and_installed_by_keyboard() {
         (tenants["items"].as_array()?.len() == 1).then_some(())
     })
     .await;
-    browser.wait_for_text(".head", "1 snapshot");
+    browser.wait_for_text("h1", "restore_snapshot");
+    browser.wait_for_text(".say", "Succeeded");
     assert_eq!(browser.page_errors(), Vec::<String>::new());
 }
 

@@ -136,7 +136,9 @@ async fn pages_show_the_true_health_of_deployments() {
         for (theme, width, height) in [("dark", 1440, 900), ("light", 375, 800), ("light", 1440, 900)] {
             browser.resize(width, height);
             let overflows = browser.evaluate(
-                "root.dataset.theme = given; return root.scrollWidth > innerWidth;",
+                "const root = document.documentElement;
+                root.dataset.theme = given;
+                return root.scrollWidth > innerWidth;",
                 theme,
             );
             browser.screenshot_into("CONCLAVE_ALL_PICTURES", &format!("{name}-{theme}-{width}"));

@@ -46,7 +46,7 @@ async fn deployments_are_found_edited_and_run_in_bulk() {
     browser.click(".actions a:text('Edit')");
     browser.click("[name=protection]");
     browser.click(".form .main");
-    browser.wait_for_text(".actions", "Delete");
+    browser.wait_for_text(".actions > .danger", "Delete");
     assert_eq!(estate.api.get("/deployments/own").await["visibility"], "tenant");
 
     for (field, value) in [
@@ -302,7 +302,9 @@ async fn secrets_tokens_users_and_groups_are_managed() {
             ("role", "viewer"),
         ],
     );
-    submit("Set password", &[("username", "carol"), ("password", "second-one")]);
+    browser.click("tr[data-key='username=carol'] a:text('Set password')");
+    browser.fill_and_submit(&input("password"), "second-one");
+    browser.wait_for_text("#notice", "Your change was saved");
     let role = ".matrix tr:has(th:text-is('carol')) a.role";
     browser.wait_for_text(role, "viewer");
     api.send(

@@ -11,7 +11,7 @@ use super::browser::{AxeRules, Browser};
 
 const ROLES: [&str; 4] = ["viewer", "operations", "user", "manager"];
 const PASSWORD: &str = "secret-enough";
-const TENANT: &str = "/console/tenants/default_tenant";
+pub(super) const TENANT: &str = "/console/tenants/default_tenant";
 
 /// Fetches a page and returns its status and its links within the tenant, without the parameters that only filter or
 /// paginate. The server renders all links, so parsing the HTML finds them much faster than loading the page.
@@ -33,10 +33,14 @@ impl Browser {
     /// Follows every link that the current user is offered, and returns the pages visited. Links that differ only in a
     /// filter count as one page.
     pub(crate) fn crawl(&self) -> BTreeSet<String> {
+        self.crawl_where(|_| true)
+    }
+
+    pub(crate) fn crawl_where(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeSet<String> {
         let mut seen = BTreeSet::new();
         let mut next = vec![TENANT.to_owned()];
         while let Some(page) = next.pop() {
-            if !seen.insert(page.clone()) {
+            if !is_wanted(&page) || !seen.insert(page.clone()) {
                 continue;
             }
             let fetched = self.evaluate(FETCH_LINKS, &json!([page, TENANT]).to_string());
@@ -118,7 +122,9 @@ async fn check_pages(sample_interval: usize) {
         ] {
             browser.resize(width, 760);
             let overflows = browser.evaluate(
-                "root.dataset.theme = given; return root.scrollWidth > innerWidth;",
+                "const root = document.documentElement;
+                root.dataset.theme = given;
+                return root.scrollWidth > innerWidth;",
                 theme,
             );
             browser.screenshot_into("CONCLAVE_ALL_PICTURES", &format!("{theme}-{width}-{number:02}"));

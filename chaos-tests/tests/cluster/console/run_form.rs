@@ -54,7 +54,7 @@ async fn every_parameter_of_every_built_in_workflow_reaches_the_execution() {
         // A start time in the future stores the execution without running it.
         browser.evaluate("document.querySelector('[name=at]').value = '2099-01-01T00:00';", "");
         browser.evaluate("document.querySelector('[name=dry_run]').checked = true;", "");
-        browser.click(".form .main");
+        browser.evaluate("document.querySelector('main form').requestSubmit();", "");
         browser.wait_for_text(".head", "(dry run)");
         let execution = estate
             .api

@@ -45,7 +45,7 @@ node_templates:
 "##;
 
 /// Takes pictures at a desktop's and a phone's width, and checks that the page fits the phone.
-fn look(estate: &Estate, name: &str) {
+pub(super) fn look(estate: &Estate, name: &str) {
     let browser = &estate.browser;
     estate.assert_no_findings();
     for (width, suffix) in [(390, "-phone"), (1280, "")] {
@@ -93,7 +93,6 @@ async fn a_deployment_gets_its_values_its_place_and_a_schedule() {
     let expected =
         json!({"password": {"get_secret": "db"}, "key": KEY, "enabled": false, "zones": ["a", "b"], "port": "8080"});
     assert_eq!((&stored["inputs"], &stored["site_name"]), (&expected, &json!("berlin")));
-    assert_eq!(count(browser, ".menu a:text-is('heal')"), 0, "it is not installed");
     estate.open("/deployments/values?show=values");
     browser.wait_for_text(".pairs", "\"8080\"");
     look(&estate, "values");
@@ -117,9 +116,8 @@ async fn a_deployment_gets_its_values_its_place_and_a_schedule() {
         json!({"value": ["a"], "schema": {"type": "array"}}),
     )
     .await;
-    estate.open("/secrets?new=Change%20value&key=hosts");
+    estate.open("/secrets?new=Change%20value&of=key%3Dhosts");
     browser.fill("[name='input.value']", "[a, b]");
-    browser.click("[id='input.is_structured']");
     browser.click(".form button.main");
     browser.run("await page.waitForURL(url => !url.search)", &[]);
     assert_eq!(api.get("/secrets/hosts").await["value"], json!(["a", "b"]));

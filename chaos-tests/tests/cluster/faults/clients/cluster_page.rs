@@ -34,8 +34,14 @@ async fn node_is_drained_and_cluster_is_restarted() {
         let status = test.client(2).get_status("/v1/cluster/status").await.unwrap();
         [0, 1, 2].map(|node| status["nodes"][node]["report"]["started_at"].to_string())
     };
+    let initial = start_times().await;
+    confirm("restart-node2");
+    browser.wait_for_text(".head", "restarted node2");
+    browser.wait_for_text(".head", "Healthy");
     let before = start_times().await;
+    assert_eq!([0, 1, 2].map(|node| before[node] == initial[node]), [true, false, true]);
     confirm("restart");
+    browser.wait_for_text(".head", "Rolling restart in progress");
     browser.run(
         "await page.locator('.head', { hasText: a }).waitFor({ timeout: 300_000 })",
         &["Rolling restart finished"],
@@ -48,9 +54,12 @@ async fn node_is_drained_and_cluster_is_restarted() {
     test.cluster.kill(3);
     test.assert_status_matches_writes(&[], &[1]).await;
     let login = format!("{}/console/login", test.cluster.node(1).rest);
+    browser.goto("about:blank");
     let reload = "do await page.goto(a); while (!await page.locator('.outage').count())";
     browser.run(reload, &[&login]);
     browser.wait_for_text(".outage", "Unavailable: node2, node3 are down");
+    test.cluster.start(2).await.unwrap();
+    browser.run("await page.locator('.outage').waitFor({ state: 'detached' })", &[]);
 }
 
 #[test]
@@ -75,8 +84,9 @@ async fn check_cluster_page(test: &TestCluster, hosts: &Hosts) {
     };
     browser.log_in(&page(1), &admin.username, admin.password.expose());
     browser.wait_for_text(".head", "Healthy");
-    let watch = "window.steps = []; new MutationObserver(() => steps.push(root.dataset.step)).observe(root, \
-        {attributeFilter: ['data-step']});";
+    let watch = "const root = document.documentElement;
+        window.steps = [];
+        new MutationObserver(() => steps.push(root.dataset.step)).observe(root, {attributeFilter: ['data-step']});";
     browser.evaluate(watch, "");
     let next = if test.leader(1).await == Some(2) { 3 } else { 2 };
     browser.press(&format!("[popovertarget=active-node{next}]"));
@@ -90,6 +100,11 @@ async fn check_cluster_page(test: &TestCluster, hosts: &Hosts) {
     browser.wait_for_text(".head", "Another node failure will stop writes");
     browser.wait_for_text(".head", "Degraded: node1 is down");
     browser.wait_for_text("#causes", "node1 is down");
+    browser.wait_for_text(
+        ".head .unavailable[title*='cannot tolerate the loss']",
+        "Rolling restart",
+    );
+    browser.wait_for_text(".nodes .unavailable[title*='no majority']", "Remove");
     browser.screenshot_into("CONCLAVE_ALL_PICTURES", "degraded");
     manager.signal(Signal::SIGCONT);
     browser.wait_for_text(".head", "Healthy");

@@ -63,7 +63,6 @@ async fn open_page_survives_the_loss_of_its_node() {
     // The page and its form input survive the loss of the manager.
     browser.goto(&deployments);
     browser.fill("input[type=search]", "second");
-    // The page learns the addresses of the other nodes from its first live update.
     create_deployment("third").await;
     browser.wait_for_text(".head", "3 deployments");
     test.cluster.kill(1);
@@ -103,5 +102,8 @@ fn check_pages_without_quorum(browser: &Browser) {
     browser.wait_for_text("#causes .consequences", "related problems");
     browser.wait_for_text(".nodes > li:nth-child(3)", "Last seen");
     browser.wait_for_text("[data-without-database]", "Cluster");
-    assert_eq!(browser.evaluate("return root.hasAttribute('data-stale');", ""), false);
+    assert_eq!(
+        browser.evaluate("return document.documentElement.hasAttribute('data-stale');", ""),
+        false
+    );
 }

@@ -1,0 +1,141 @@
+//! A live update never touches what the user is doing.
+
+use serde_json::json;
+use tokio::net::{TcpListener, TcpStream};
+
+use super::estate::Estate;
+
+const TALKATIVE: &str = r##"
+node_templates:
+  app:
+    type: cloudify.nodes.Root
+    interfaces:
+      test: {talk: {implementation: "#!/bin/sh\nseq 70", executor: central_deployment_agent}}
+"##;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ticks_and_confirmations_belong_to_what_the_user_saw() {
+    let estate = Estate::start().await;
+    let api = &estate.api;
+    estate.install("eu", json!({})).await;
+    let scale_out = async || {
+        api.run("eu", "scale", json!({"scalable_entity_name": "app_host", "delta": 1}))
+            .await
+    };
+    let redis = api.column("/node-instances?node_id=redis", "id").await.remove(0);
+    let browser = estate.open("/deployments/eu/run?workflow=stop");
+    browser.click(&format!("[name='input.node_instance_ids[]'][value={redis}]"));
+    scale_out().await;
+    browser.await_live_update();
+    browser.click(".form .main");
+    browser.wait_for_text("h1", "stop eu");
+    let stop = api.list("/executions?workflow_id=stop").await.remove(0);
+    assert_eq!(stop["parameters"]["node_instance_ids"], json!([redis]));
+    api.succeed(&stop["id"]).await;
+    estate.open(&format!("/deployments/eu?instance={redis}"));
+    browser.wait_for_text("aside .say", "Started.");
+
+    estate
+        .open("/deployments/eu/run?workflow=uninstall")
+        .fill("[name=confirmation]", "eu");
+    scale_out().await;
+    browser.wait_for_text("#loss", "This deletes 15 instances");
+    assert_eq!(browser.run("return page.inputValue(a)", &["[name=confirmation]"]), "");
+
+    // The form says why the API would refuse its current values.
+    api.send("PATCH /deployments/eu", json!({"deletion_protection": true}))
+        .await;
+    browser.wait_for_text("#submit:has([aria-disabled])", "deletion protection");
+    super::working_day::look(&estate, "unavailable-run");
+    estate.open("/deployments/eu/run?workflow=scale");
+    browser.enter("input.scalable_entity_name", "app_host");
+    browser.enter("input.delta", "-1");
+    browser.wait_for_text("#submit:has([aria-disabled])", "deletion protection");
+    browser.enter("input.delta", "1");
+    browser.wait_for_text("#submit:not(:has([aria-disabled]))", "Run scale");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dialogs_selections_and_logs_stay_as_the_user_left_them() {
+    let estate = Estate::start().await;
+    let api = &estate.api;
+    api.send("PUT /sites/rome", json!({})).await;
+    let browser = estate.open("/sites");
+    browser.click(".acts > .danger");
+    browser.fill(":popover-open [name=confirmation]", "rome");
+    api.send("PUT /sites/athens", json!({})).await;
+    browser.wait_for_text("tbody tr:first-child", "athens");
+    browser.keys("Enter");
+    browser.wait_for_text("#notice", "Deleted rome.");
+    assert_eq!(api.column("/sites", "name").await, ["athens"]);
+
+    for id in ["first", "second"] {
+        api.deploy(id, TALKATIVE, &[]).await;
+    }
+    estate.open("/deployments?search=first%20").click("[name='on.first']");
+    browser.fill_and_submit("[name=search]", "second");
+    browser.wait_for_text("#selected", "1 selected, 1 of them not on this page");
+    browser.click("[name='on.second']");
+    browser.click(".pick button");
+    browser.wait_for_text("h1", "Run workflow on 2 deployments");
+
+    let talk = async || {
+        api.run("first", "execute_operation", json!({"operation": "test.talk"}))
+            .await
+    };
+    talk().await;
+    estate.open("/deployments/first?show=log");
+    let scroll = "const log = document.querySelector('.tail');
+        if (given) log.scrollTop = Number(given);
+        return [log.scrollTop, log.textContent];";
+    let reading = browser.evaluate(scroll, "-300");
+    let latest = talk().await;
+    browser.await_live_update();
+    assert_eq!(browser.evaluate(scroll, ""), reading);
+    browser.evaluate(scroll, "0");
+    let last_entry = api
+        .list(&format!(
+            "/events?execution_id={}&_sort=-_storage_id",
+            latest["id"].as_str().unwrap()
+        ))
+        .await;
+    browser.wait_for_text(
+        &format!(".tail [data-key='{}']", last_entry[0]["_storage_id"]),
+        "succeeded",
+    );
+    estate.assert_no_findings();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_page_behind_a_load_balancer_stays_and_retries() {
+    let estate = Estate::on(conclave_chaos_tests::TestCluster::in_process(2).await).await;
+    let listener = TcpListener::bind("127.0.0.98:0").await.unwrap();
+    let balancer = format!("https://{}", listener.local_addr().unwrap());
+    let node = estate.test.cluster.node(1).rest.replace("https://", "");
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut server = TcpStream::connect(&node).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    let browser = &estate.browser;
+    let admin = estate.test.cluster.admin();
+    let url = format!("{balancer}/console/tenants/default_tenant/sites?new=New%20site");
+    browser.log_in(&url, &admin.username, admin.password.expose());
+    browser.enter("input.name", "rome");
+    browser.run("await page.route(`${a}/**`, (route) => route.abort())", &[&balancer]);
+    browser.evaluate("dispatchEvent(new Event('pagereplaced'));", "");
+    browser.wait_for_text("#age", "Offline");
+    browser.click(".form .main");
+    browser.wait_for_text("html[data-unsure] h2", "New site");
+    browser.run("await page.unrouteAll()", &[]);
+    browser.click(".form .main");
+    browser.wait_for_text("tbody", "rome");
+    assert!(
+        browser
+            .run("return page.url()", &[])
+            .as_str()
+            .unwrap()
+            .starts_with(&balancer)
+    );
+}
