@@ -122,7 +122,12 @@ async fn create_shared_objects(estate: &Estate) {
     let snapshot = api.send("PUT /snapshots/monday", json!({})).await;
     api.succeed(&snapshot["id"]).await;
     api.upload("app", APP, &[]).await;
-    api.upload("library", APP, &[]).await;
+    api.upload(
+        "library",
+        "node_types: {Part: {derived_from: cloudify.nodes.Root}}",
+        &[],
+    )
+    .await;
     let importing = "tosca_definitions_version: cloudify_dsl_1_5
 imports: [cloudify/types/types.yaml, 'lib--blueprint:library']";
     let files = [("blueprint.yaml", importing.to_owned())];
@@ -245,13 +250,16 @@ async fn available_actions_are_accepted_and_unavailable_ones_are_refused() {
         let mut pages = Vec::from_iter(browser.crawl_where(|page| !page.contains('?') && is_relevant(page)));
         assert_eq!(traces(&estate).await, before, "a check has written or locked something");
 
-        let user = Api(estate.api.0.clone().as_user(role, password));
+        // The console's requests have a token, with which a user cannot change the own password.
+        let session = estate.api.column("/tokens?_sort=-created_at", "id").await.remove(0);
+        let with_password = Api(estate.api.0.clone().as_user(role, password));
+        let token = with_password.send("POST /tokens", json!({})).await;
+        let user = Api(with_password.0.with_token(token["value"].as_str().unwrap()));
         let refused = assert_refusals(&user, browser, &pages).await;
         let missing = Vec::from_iter(expected.iter().filter(|action| !refused.contains(**action)));
         assert!(missing.is_empty(), "{role}: {missing:?} are not in {refused:#?}");
 
         // The later roles need the blueprints and this session. `forms` restores a snapshot.
-        let session = estate.api.column("/tokens?_sort=-created_at", "id").await.remove(0);
         pages.retain(|page| role == "admin" || !page.contains("/blueprints/"));
         let used = use_actions(browser, &pages, |fields| {
             fields.contains(&session) || fields.ends_with("=Restore")

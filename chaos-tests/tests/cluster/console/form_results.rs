@@ -1,4 +1,4 @@
-//! Every form stores what the user has entered: after other changes and a move to another node, and through its command.
+//! Every form stores what was entered: after other changes and a move to another node, and through its command.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -113,7 +113,8 @@ async fn every_form_stores_its_entries_after_another_change_and_a_move() {
         &[],
     );
     browser.run(
-        "await page.click(a); await page.evaluate(() => dispatchEvent(new Event('pagereplaced'))); await shows('#username')",
+        "await page.click(a); await page.evaluate(() => dispatchEvent(new Event('pagereplaced')));
+        await shows('#username')",
         &["button:text('Log out')"],
     );
     assert_eq!(sessions().await, 0);
@@ -159,7 +160,8 @@ async fn the_command_of_every_form_stores_what_the_form_stores() {
     for sample in SAMPLES {
         fill_in(&estate, sample).await;
         // An event of the form makes the commands wait for their next refresh.
-        let read = "await page.locator('form[data-derives] :is(input, select):not([type=hidden])').first().dispatchEvent('input');
+        let read = "const fields = page.locator('form[data-derives] :is(input, select):not([type=hidden])');
+            await fields.first().dispatchEvent('input');
             const lines = page.locator('form[data-derives] .commands:not(:has([aria-busy])) .cmd code');
             await lines.first().waitFor({ state: 'attached' });
             return lines.allTextContents();";

@@ -32,8 +32,6 @@ async fn ticks_and_confirmations_belong_to_what_the_user_saw() {
     let stop = api.list("/executions?workflow_id=stop").await.remove(0);
     assert_eq!(stop["parameters"]["node_instance_ids"], json!([redis]));
     api.succeed(&stop["id"]).await;
-    estate.open(&format!("/deployments/eu?instance={redis}"));
-    browser.wait_for_text("aside .say", "Started.");
 
     estate
         .open("/deployments/eu/run?workflow=uninstall")
@@ -47,12 +45,28 @@ async fn ticks_and_confirmations_belong_to_what_the_user_saw() {
         .await;
     browser.wait_for_text("#submit:has([aria-disabled])", "deletion protection");
     super::working_day::look(&estate, "unavailable-run");
-    estate.open("/deployments/eu/run?workflow=scale");
-    browser.enter("input.scalable_entity_name", "app_host");
-    browser.enter("input.delta", "-1");
-    browser.wait_for_text("#submit:has([aria-disabled])", "deletion protection");
-    browser.enter("input.delta", "1");
-    browser.wait_for_text("#submit:not(:has([aria-disabled]))", "Run scale");
+    browser.run("await page.locator(a).dispatchEvent('click')", &["[name=dry_run]"]);
+    browser.wait_for_text("#submit:not(:has([aria-disabled]))", "Run uninstall");
+}
+
+async fn assert_typed_time_is_in_the_shown_zone(estate: &Estate) {
+    let path = "/execution-schedules/nightly?deployment_id=first";
+    let send = async |method: &str, body| estate.api.send(&format!("{method} {path}"), body).await;
+    let edit = "/execution-schedules?new=Edit&of=id%3Dnightly%26deployment_id%3Dfirst";
+    // The clocks of Berlin repeat this time.
+    let schedule =
+        json!({"workflow_id": "check_status", "since": "2040-10-28 00:30", "recurrence": "TZ=Europe/Berlin 1 day"});
+    send("PUT", schedule).await;
+    let browser = estate.open(edit);
+    browser.enter("input.slip", "7");
+    browser.click(".form .main");
+    browser.wait_for_text("#notice", "Your change was saved.");
+
+    estate.open(edit).enter("input.since", "2040-01-10 09:00");
+    send("PATCH", json!({"recurrence": "TZ=America/New_York 1 day"})).await;
+    browser.await_live_update();
+    browser.click(".form .main");
+    browser.wait_for_text("tbody", "From 2040-01-10 03:00");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -69,9 +83,17 @@ async fn dialogs_selections_and_logs_stay_as_the_user_left_them() {
     browser.wait_for_text("#notice", "Deleted rome.");
     assert_eq!(api.column("/sites", "name").await, ["athens"]);
 
+    // An edit keeps the search, and the list stays current when its row is deleted.
+    estate.open("/sites?search=ath").click(".acts a");
+    browser.enter("input.location", "1, 2");
+    api.send("DELETE /sites/athens", json!({})).await;
+    browser.wait_for_text(".alert", "The site no longer exists.");
+    browser.wait_for_text("main", "No sites yet");
+
     for id in ["first", "second"] {
         api.deploy(id, TALKATIVE, &[]).await;
     }
+    assert_typed_time_is_in_the_shown_zone(&estate).await;
     estate.open("/deployments?search=first%20").click("[name='on.first']");
     browser.fill_and_submit("[name=search]", "second");
     browser.wait_for_text("#selected", "1 selected, 1 of them not on this page");

@@ -15,7 +15,9 @@ node_templates:
     type: cloudify.nodes.Root
     interfaces:
       cloudify.interfaces.lifecycle:
-        create: {implementation: "#!/bin/sh\nprintf 'the \\033[31mred\\033[0m word\\n'", executor: central_deployment_agent}
+        create:
+          implementation: "#!/bin/sh\nprintf 'the \\033[31mred\\033[0m word\\n'"
+          executor: central_deployment_agent
         start: {implementation: "#!/bin/sh\nfalse", executor: central_deployment_agent, max_retries: 0}
 "##;
 
@@ -138,8 +140,9 @@ async fn runs_and_restores_can_be_found_with_their_results() {
     );
     let mut archive = download.await.unwrap().body.to_vec();
     let name = b"record/deployments";
-    let entry = archive.windows(name.len()).position(|window| window == name).unwrap();
-    archive[entry + name.len() + 40] ^= 0xff;
+    let entry = archive.windows(name.len()).rposition(|window| window == name).unwrap();
+    // The central directory has an entry's checksum 30 bytes before its name.
+    archive[entry - 30] ^= 0xff;
     let file = estate.test.dir().join("damaged.zip");
     std::fs::write(&file, archive).unwrap();
     estate.open("/upload/snapshots").enter("id", "damaged");

@@ -1,8 +1,8 @@
 //! The web console: server-rendered pages that any node builds from REST API responses.
 //!
 //! A page calls the REST API with the credentials of the logged-in user. It therefore shows only the data that this
-//! user may see, and the API's own checks say which actions are available. The console makes no authorization decisions. Open
-//! pages receive live updates: see [`live`].
+//! user may see, and the API's own checks say which actions are available. The console makes no authorization
+//! decisions. Open pages receive live updates: see [`live`].
 
 mod api;
 mod assets;

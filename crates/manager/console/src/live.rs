@@ -106,7 +106,7 @@ pub(crate) fn document_response(status: StatusCode, mut rendered: RenderedPage) 
     let document = html! {
         (DOCTYPE)
         html lang="en" data-home=[departure.map(|departure| &departure.home)] data-others=(others)
-            data-pass=[departure.map(|departure| &departure.pass)]
+            data-pass=[departure.map(|departure| departure.pass.expose())]
         {
             head {
                 meta charset="utf-8";

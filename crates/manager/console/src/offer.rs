@@ -58,7 +58,15 @@ impl Offer {
     /// Returns the reason why the action is unavailable, as a sentence.
     pub(crate) fn refusal(&self) -> Option<String> {
         match &self.verdict {
-            Verdict::Refused(reason) => Some(format!("{}.", capitalize(reason.trim_end_matches('.')))),
+            Verdict::Refused(reason) => {
+                let reason = reason.trim_end_matches('.');
+                let first_word = reason.split(' ').next().unwrap_or_default();
+                // A name such as node3 keeps its spelling.
+                match first_word.chars().all(char::is_alphabetic) {
+                    true => Some(format!("{}.", capitalize(reason))),
+                    false => Some(format!("{reason}.")),
+                }
+            }
             Verdict::Accepted | Verdict::LacksPermission => None,
         }
     }

@@ -11,6 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use conclave_net::EncryptionKey;
 use conclave_status::{ClusterStatus, NodeStatus};
+use conclave_types::Credential;
 use http::{HeaderMap, StatusCode, header};
 use maud::html;
 
@@ -43,7 +44,7 @@ pub(crate) struct Departure {
     pub(crate) home: String,
     /// The origins of the other nodes, separated by spaces.
     pub(crate) others: String,
-    pub(crate) pass: String,
+    pub(crate) pass: Credential,
 }
 
 impl Departure {
@@ -54,7 +55,8 @@ impl Departure {
             pass: visitor
                 .console
                 .passes
-                .issue(visitor.api.credentials.1.as_bytes(), &home)?,
+                .issue(visitor.api.credentials.1.as_bytes(), &home)?
+                .into(),
             others: Vec::from_iter(others).join(" "),
             home,
         })

@@ -103,7 +103,8 @@ fn check_json(input: &str, value: &Value) -> Result<(), String> {
     }
 }
 
-/// Parses YAML or JSON, unless that changes the spelling of a key or a value: YAML reads `010` as 8, and `no` as `false`.
+/// Parses YAML or JSON, unless that changes the spelling of a key or a value. YAML reads `010` as 8, and `no` as
+/// `false`.
 fn parse_structured(input: &str) -> Result<Value, String> {
     if let Ok(value) = serde_json::from_str(input) {
         return check_json(input, &value).map(|()| value);

@@ -71,7 +71,8 @@ const RESTART: Action = Action {
 const REMOVE: Action = Action {
     caption: "Remove",
     id: "",
-    explanation: "The node's manager will stop, and the cluster will lose one replica. It can rejoin only as a new node.",
+    explanation: "The node's manager will stop, and the cluster will lose one replica. It can rejoin only as a new \
+        node.",
     done: "Removed",
     request: |node| for_node(Method::DELETE, node, ""),
 };

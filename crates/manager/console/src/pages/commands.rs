@@ -15,8 +15,8 @@ const DERIVE: &str = "derive";
 pub(super) const PASSWORD_PLACEHOLDER: &str = "PASSWORD";
 
 /// Request patterns and their commands, which are those of `cfy` unless they name `conclave`. `*` is a path segment,
-/// `key=value` is a condition on a field, and `$key` is a field. `-OPTION=key` is an option that is present only if that
-/// field is set. The first pattern that accounts for every field of the request wins.
+/// `key=value` is a condition on a field, and `$key` is a field. `-OPTION=key` is an option that is present only if
+/// that field is set. The first pattern that accounts for every field of the request wins.
 #[rustfmt::skip]
 const COMMANDS: &[(&str, &str)] = &[
     ("POST /executions",

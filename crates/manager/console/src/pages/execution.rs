@@ -155,7 +155,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                         dt { "Bulk run" }
                         dd { a href={(visitor.page_url("/executions?group=")) (group)} { (group) } }
                     }
-                    @if let Some((id, deployment)) = details.schedule_id.as_ref().zip(execution.deployment_id.as_ref()) {
+                    @if let (Some(id), Some(deployment)) = (&details.schedule_id, &execution.deployment_id) {
                         @let query = query_string(&[("deployment_id", deployment), ("search", id)]);
                         dt { "Schedule" }
                         dd { a href={(visitor.page_url("/execution-schedules?")) (query)} { (id) } }

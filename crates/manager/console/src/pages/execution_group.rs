@@ -73,7 +73,9 @@ impl GroupProgress {
     pub(super) fn render_actions(&self, visitor: &Visitor) -> Markup {
         let form = || {
             html! { form.row method="post" {
-                button name="group" value=(self.group.id) data-result="The bulk run is being cancelled." { "Cancel all" }
+                button name="group" value=(self.group.id) data-result="The bulk run is being cancelled." {
+                    "Cancel all"
+                }
                 (render_commands(visitor, std::slice::from_ref(&self.cancellation.request)))
             } }
         };

@@ -207,7 +207,7 @@ mod tests {
     fn row_count(attempts: &[Operation]) -> usize {
         let time = Timestamp::UNIX_EPOCH;
         let html = render_timeline(attempts, &HashSet::new(), time, time).into_string();
-        html.matches("<li>").count()
+        html.matches("<li data-key").count()
     }
 
     #[test]

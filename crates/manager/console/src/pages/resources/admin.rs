@@ -199,7 +199,8 @@ static SNAPSHOTS: ResourceType<Snapshot> = ResourceType {
     ],
     description: "A snapshot is a restorable export of all manager data. Only the admin user can restore one.",
     summary: Some(|_, visitor, _| {
-        html! { p.told { a href=(visitor.page_url("/executions?workflow=restore_snapshot")) { "Results of restores" } } }
+        let url = visitor.page_url("/executions?workflow=restore_snapshot");
+        html! { p.told { a href=(url) { "Results of restores" } } }
     }),
 };
 

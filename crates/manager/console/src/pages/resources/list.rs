@@ -55,7 +55,8 @@ impl<T: DeserializeOwned + Send + Sync> ResourceType<T> {
         let (for_edits, for_actions) = offers.split_at(self.edits.len());
         html! { div.row.acts {
             @for (edit, offer) in self.edits.iter().zip(for_edits) { (offer.render(edit.label, || html! {
-                a.button.quiet href={(self.form_url(visitor, edit.label)) "&of=" (encode(&keys))} { (edit.label) }
+                @let url = self.current_list_url(visitor, &[("new", edit.label), ("of", &keys)]);
+                a.button.quiet href=(url) { (edit.label) }
             })) }
             @for (action, offer) in self.relevant_actions(item).zip(for_actions) {
                 @let RowAction { label, done, warning, .. } = *action;

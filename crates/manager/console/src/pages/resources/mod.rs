@@ -207,9 +207,15 @@ impl<T: DeserializeOwned + Send + Sync> ResourcePage for ResourceType<T> {
     fn show<'a>(&'a self, visitor: &'a Visitor) -> BoxFuture<'a, Result<Page, ApiError>> {
         async move {
             let mut extras = Extras::default();
-            if let Some(mut form) = SideForm::open(self, visitor, visitor.param("new"), visitor.param("of")).await? {
-                form.prefill(visitor).await?;
-                extras.form = form.render(visitor, None, None);
+            match SideForm::open(self, visitor, visitor.param("new"), visitor.param("of")).await {
+                Ok(Some(mut form)) => {
+                    form.prefill(visitor).await?;
+                    extras.form = form.render(visitor, None, None);
+                }
+                Ok(None) => {}
+                // The list stays current when another user deletes the row that is being edited.
+                Err(error) if error.status == StatusCode::NOT_FOUND => extras.error = Some(error.message),
+                Err(error) => return Err(error),
             }
             self.render(visitor, &extras).await
         }
@@ -238,6 +244,18 @@ impl<T: DeserializeOwned + Send + Sync> ResourceType<T> {
         ))
     }
 
+    /// Returns the URL of the list at its current search and page, without an open form.
+    fn current_list_url(&self, visitor: &Visitor, additions: &[(&str, &str)]) -> String {
+        let current = visitor
+            .query
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()));
+        let kept = current.filter(|(name, _)| !matches!(*name, "new" | "of"));
+        let query = query_string(&Vec::from_iter(kept.chain(additions.iter().copied())));
+        let separator = if query.is_empty() { "" } else { "?" };
+        format!("{}{separator}{query}", visitor.page_url(self.entry.path))
+    }
+
     /// Loads the resource whose [`Self::key_query`] a form or a link has.
     async fn find(&self, visitor: &Visitor, key_query: &str) -> Result<T, ApiError> {
         let keys: Vec<(String, String)> = serde_urlencoded::from_str(key_query).unwrap_or_default();
@@ -261,12 +279,12 @@ impl<T: DeserializeOwned + Send + Sync> ResourceType<T> {
         mut form: SideForm<'_, T>,
         fields: &FormData,
     ) -> Result<Response, ApiError> {
-        let changed = form.fields.parse(fields);
+        let changed = form.parse(fields);
         let mut error = None;
         if let Some(changed) = changed.as_ref().filter(|_| !is_derivation(fields)) {
             match form.save(visitor, changed).await {
                 Ok(response) => {
-                    let list = visitor.page_url(self.entry.path);
+                    let list = form.list_url(visitor);
                     return self.respond(visitor, form.sequel(), "", &response, &list).await;
                 }
                 Err(failure) => error = Some(failure),

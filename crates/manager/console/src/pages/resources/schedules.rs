@@ -88,7 +88,7 @@ static SCHEDULES: ResourceType<Schedule> = ResourceType {
         action("Pause", "Paused", "", |schedule| {
             change(Method::PATCH, schedule, json!({"enabled": false}))
         })
-        .relevant_if(|schedule| schedule.enabled),
+        .relevant_if(|schedule| schedule.enabled && schedule.next_occurrence.is_some()),
         action("Resume", "Resumed", "", |schedule| {
             change(Method::PATCH, schedule, json!({"enabled": true}))
         })
@@ -168,14 +168,20 @@ fn render_timing(schedule: &Schedule) -> Markup {
         count,
         weekdays,
     } = Repetition::of(schedule);
+    // The times appear below the name of the schedule's zone, and so are in that zone.
+    let own_zone = TimeZone::get(zone.as_deref().unwrap_or("UTC")).ok();
+    let render_bound = |time| match own_zone.as_ref().filter(|_| recurrence.is_some()) {
+        Some(zone) => html! { (format_entered_time(time, zone)) },
+        None => render_time(time),
+    };
     html! {
-        @match recurrence {
+        @match &recurrence {
             Some(text) => { (text) span.dim { " (" (zone.as_deref().unwrap_or("UTC")) ")" } },
             None => "Once",
         }
         @if let Some(days) = weekdays { p.dim { "On " (days) } }
-        p.dim { "From " (render_time(schedule.since.0)) }
-        @if let Some(until) = schedule.until { p.dim { "Until " (render_time(until.0)) } }
+        p.dim { "From " (render_bound(schedule.since.0)) }
+        @if let Some(until) = schedule.until { p.dim { "Until " (render_bound(until.0)) } }
         @if let Some(count) = count { p.dim { (pluralize(count as usize, "time")) } }
         @if schedule.stop_on_fail { p.dim { "Stops after a failure" } }
     }
@@ -265,22 +271,25 @@ struct ScheduleValues<'a> {
     count: Option<i64>,
 }
 
-/// Returns the fields of the API for all values of the form. One without a value is null.
-fn api_fields(entries: &Entries<'_>) -> Result<Map<String, Value>, String> {
+/// Returns the fields of the API that `is_sent` selects. One without a value is null.
+fn api_fields(entries: &Entries<'_>, is_sent: impl Fn(&str) -> bool) -> Result<Map<String, Value>, String> {
     let values: ScheduleValues<'_> = stored::read(&entries.all);
-    let unknown = |_| format!("{:?} is not a time zone such as Europe/Berlin.", values.zone);
-    let zone = TimeZone::get(values.zone.trim()).map_err(unknown)?;
+    // The typed times are in the zone that the form shows, even if another user has changed the schedule's since.
+    let shown_zone = entries.shown.get_optional("input.zone").unwrap_or(values.zone);
+    let unknown = |_| format!("{shown_zone:?} is not a time zone such as Europe/Berlin.");
+    let zone = TimeZone::get(shown_zone.trim()).map_err(unknown)?;
     let is_utc = zone_name(&zone) == "UTC";
     let mut fields = Map::new();
     for name in ["workflow_id", "parameters", "slip", "stop_on_fail"] {
         fields.insert(name.into(), entries.all[name].clone());
     }
-    let until = values
-        .until
-        .map(|until| entered_time_in_utc(until, &zone))
-        .transpose()?;
-    fields.insert("since".into(), entered_time_in_utc(values.since, &zone)?.into());
-    fields.insert("until".into(), until.into());
+    for (name, text) in [("since", Some(values.since)), ("until", values.until)] {
+        // A stored time can be one that the clocks repeat, which cannot be entered.
+        let time = text
+            .filter(|_| is_sent(name))
+            .map(|text| entered_time_in_utc(text, &zone));
+        fields.insert(name.into(), time.transpose()?.into());
+    }
     let (recurrence, rrule) = match values.recurrence.map(str::trim) {
         Some(text) if text.contains("FREQ=") && is_utc => (None, Some(text)),
         Some(text) if text.contains("FREQ=") => return Err("An iCalendar rule needs the time zone UTC.".to_owned()),
@@ -299,12 +308,13 @@ fn api_fields(entries: &Entries<'_>) -> Result<Map<String, Value>, String> {
         "count".into(),
         values.count.or(values.recurrence.is_none().then_some(1)).into(),
     );
+    fields.retain(|name, _| is_sent(name));
     Ok(fields)
 }
 
 fn new_requests(entries: &Entries<'_>) -> Requests {
     let values: ScheduleValues<'_> = stored::read(&entries.all);
-    let mut body = api_fields(entries)?;
+    let mut body = api_fields(entries, |_| true)?;
     body.retain(|_, value| !value.is_null());
     Ok(vec![(Method::PUT, path(values.id, values.deployment_id), body.into())])
 }
@@ -321,10 +331,7 @@ fn edit_requests(schedule: &Schedule, entries: &Entries<'_>) -> Requests {
     let current = json!({"until": schedule.until, "parameters": schedule.parameters});
     let mut body = Map::new();
     let mut reset = Vec::new();
-    for (name, value) in api_fields(entries)? {
-        if !is_changed(&name) && !follows_from_change(&name) {
-            continue;
-        }
+    for (name, value) in api_fields(entries, |name| is_changed(name) || follows_from_change(name))? {
         let has_stored_value = !schedule.rule[&name].is_null() || !current[&name].is_null();
         if !value.is_null() && value != json!({}) {
             body.insert(name, value);

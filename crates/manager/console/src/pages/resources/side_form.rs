@@ -12,6 +12,7 @@ use super::form_field::FormField;
 use super::{ResourceType, Sequel, send_all};
 use crate::api::{ApiError, ApiRequest};
 use crate::components::alert;
+use crate::form_data::FormData;
 use crate::pages::commands::{PASSWORD_PLACEHOLDER, render_differing_commands};
 use crate::pages::inputs::{Form, PASSWORD};
 use crate::visitor::Visitor;
@@ -26,6 +27,8 @@ pub(super) struct Entries<'a> {
     /// All fields that have a value.
     pub(super) all: Value,
     pub(super) zone: &'a TimeZone,
+    /// The fields as the user saw them. `all` has the current values of the unchanged ones, which may be newer.
+    pub(super) shown: &'a FormData,
 }
 
 impl Entries<'_> {
@@ -120,6 +123,7 @@ pub(super) struct SideForm<'a, T: 'static> {
     subject: Subject<'a, T>,
     declared: Vec<FormField>,
     pub(super) fields: Form,
+    submitted: FormData,
 }
 
 impl<'a, T: DeserializeOwned + Send + Sync> SideForm<'a, T> {
@@ -150,7 +154,22 @@ impl<'a, T: DeserializeOwned + Send + Sync> SideForm<'a, T> {
             subject,
             declared,
             fields,
+            submitted: FormData(Vec::new()),
         }))
+    }
+
+    /// Reads a submission. Returns the changed fields if all are valid.
+    pub(super) fn parse(&mut self, submitted: &FormData) -> Option<Value> {
+        self.submitted = FormData(submitted.0.clone());
+        self.fields.parse(submitted)
+    }
+
+    /// Returns the list to which the form leads back. An edit keeps the search and the page of its row.
+    pub(super) fn list_url(&self, visitor: &Visitor) -> String {
+        match self.subject {
+            Subject::New(_) => visitor.page_url(self.kind.entry.path),
+            Subject::Row(..) => self.kind.current_list_url(visitor, &[]),
+        }
     }
 
     /// Prepares the form for its first display. A link can fill in the fields of a new resource.
@@ -177,6 +196,7 @@ impl<'a, T: DeserializeOwned + Send + Sync> SideForm<'a, T> {
             changed,
             all: values.collect(),
             zone: &visitor.zone,
+            shown: &self.submitted,
         };
         match &self.subject {
             Subject::New(form) => (form.requests)(&entries),
@@ -241,7 +261,7 @@ impl<'a, T: DeserializeOwned + Send + Sync> SideForm<'a, T> {
         html! { aside.area aria-labelledby="new" {
             div.title {
                 h2 #new { (label) @if let Some(item) = row { ": " (self.kind.name_of(item)) } }
-                a.plain.dim href=(visitor.page_url(self.kind.entry.path)) aria-label="Close form" { "Close" }
+                a.plain.dim href=(self.list_url(visitor)) aria-label="Close form" { "Close" }
             }
             form.form method="post" data-derives="derive" {
                 (alert(error))

@@ -250,7 +250,9 @@ impl UpdateForm {
                         label.field {
                             "New blueprint"
                             select name="blueprint_id" {
-                                @for id in &self.blueprints { option value=(id) selected[*id == self.blueprint] { (id) } }
+                                @for id in &self.blueprints {
+                                    option value=(id) selected[*id == self.blueprint] { (id) }
+                                }
                             }
                             small { "Current: " (self.deployment.blueprint_id) }
                         }
