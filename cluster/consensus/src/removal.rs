@@ -308,7 +308,7 @@ impl AdminClient {
             .await
     }
 
-    /// Fails if the cluster cannot do without a node now. Its copies are not checked, because a removal waits for those.
+    /// Fails if the cluster cannot do without a node now. Its copies are not checked: a removal waits for those.
     pub async fn check_removal(&self, node: &NodeRecord) -> Result<(), ConsensusError> {
         let facts = Connection::Client(self)
             .collect_facts(node.id, |node| node.alive)

@@ -15,8 +15,8 @@ const MAX_CLOCK_CHANGE_SECS: i64 = 3 * 60 * 60;
 
 /// The times at which a schedule occurs.
 ///
-/// The rule is evaluated in clock times, which are the readings of the zone's clocks as if they were in UTC. A time that
-/// the clocks skip occurs after the change, and one that they repeat occurs the first time.
+/// The rule is evaluated in clock times, which are the readings of the zone's clocks as if they were in UTC. A time
+/// that the clocks skip occurs after the change, and one that they repeat occurs the first time.
 #[derive(Debug, Clone)]
 pub struct Timetable {
     since: Timestamp,

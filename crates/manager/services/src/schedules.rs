@@ -78,7 +78,8 @@ impl Session {
         let (zone, _) = split_zone(request.recurrence.as_deref().unwrap_or_default());
         if zone.is_some() && !self.cluster.supports(Feature::ScheduleTimeZones) {
             return Err(Error::bad_request(
-                "recurrence: a time zone needs a finalized upgrade. Use UTC, or run `conclave cluster upgrade finalize`",
+                "recurrence: a time zone needs a finalized upgrade. Use UTC, or run \
+                 `conclave cluster upgrade finalize`",
             ));
         }
         Ok(())

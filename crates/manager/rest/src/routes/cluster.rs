@@ -86,8 +86,8 @@ pub(super) fn routes() -> Vec<Route> {
         POST "/cluster/restart", ClusterConfigUpdate => start_rolling_restart().audited("start rolling restart", "")
             .checkable();
         /// Starts to restart one node, with the steps of a rolling restart.
-        POST "/cluster/nodes/{name}/restart", ClusterConfigUpdate => restart_node(name: Path).audited("restart node", "")
-            .checkable();
+        POST "/cluster/nodes/{name}/restart", ClusterConfigUpdate => restart_node(name: Path)
+            .audited("restart node", "").checkable();
     }
 }
 

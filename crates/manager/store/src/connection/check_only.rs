@@ -1,7 +1,7 @@
 //! Runs the handler of a request only for its checks, so that the console can show whether an action is available.
 //!
-//! Inside [`run`], the store locks no rows, and the work is dropped when it reaches its first write. A handler must call
-//! [`stop`] before any other effect, and must not write from another task.
+//! Inside [`run`], the store locks no rows, and the work is dropped when it reaches its first write. A handler must
+//! call [`stop`] before any other effect, and must not write from another task.
 
 use std::sync::Arc;
 

@@ -79,7 +79,8 @@ impl Hold {
             let is_cancelled = status.contains("cancel");
             ensure!(
                 is_cancelled == (action == Action::Cancel),
-                "execution {id} is not held, and its status is {status}: `conclave backup hold list` shows the held ones"
+                "execution {id} is not held, and its status is {status}: `conclave backup hold list` shows the held \
+                 ones"
             );
         }
         Ok(selected)

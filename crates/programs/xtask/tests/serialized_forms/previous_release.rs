@@ -10,6 +10,12 @@ use crate::comparison::incompatibilities;
 /// The changes that the comparison rejects, although neither release has to read the other's form. Each needs a comment
 /// that says why. Recording a release empties the list.
 const REVIEWED_CHANGES: &[&str] = &[
+    // These are the values of the console's forms, which one node both parses and uses.
+    "console::GroupValues",
+    "console::ScheduleValues.parameters",
+    "console::ScheduleValues.workflow_id",
+    "console::SecretValues.is_structured",
+    "console::WebhookValues",
     // Version 0.6 reads each of these as `other`.
     "status-api::EventKind.drill_fault",
     "status-api::EventKind.drill_started",
