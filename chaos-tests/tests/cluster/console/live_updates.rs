@@ -134,10 +134,12 @@ async fn a_page_behind_a_load_balancer_stays_and_retries() {
     let listener = TcpListener::bind("127.0.0.98:0").await.unwrap();
     let balancer = format!("https://{}", listener.local_addr().unwrap());
     let node = estate.test.cluster.node(1).rest.replace("https://", "");
-    tokio::spawn(async move {
+    let mut forwarder = tokio::task::JoinSet::new();
+    forwarder.spawn(async move {
+        let mut connections = tokio::task::JoinSet::new();
         while let Ok((mut client, _)) = listener.accept().await {
             let mut server = TcpStream::connect(&node).await.unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+            connections.spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
         }
     });
     let browser = &estate.browser;

@@ -101,7 +101,7 @@ async fn runs_and_restores_can_be_found_with_their_results() {
     let path = "PUT /execution-schedules/once?deployment_id=eu";
     api.assert_rejected(path, once("2020-01-01 00:00"), &["would never run"])
         .await;
-    let soon = jiff::Timestamp::now() + std::time::Duration::from_secs(5);
+    let soon = conclave_runtime::clock::now() + std::time::Duration::from_secs(5);
     api.send(path, once(&format!("{soon:.0}"))).await;
     let scheduled = wait_for("the occurrence", std::time::Duration::from_secs(60), || async {
         api.list("/executions?workflow_id=check_status").await.pop()
