@@ -208,7 +208,9 @@ async fn a_session_can_neither_change_its_password_nor_deactivate_its_user() {
         .assert_rejected("POST /users/active/root", deactivate, &["deactivate yourself"])
         .await;
     let users = format!("{CONSOLE}/users");
-    assert!(!browse(test, 1, &users, &session, &[]).1.contains("Deactivate"));
+    let (_, page) = browse(test, 1, &users, &session, &[]);
+    assert!(page.contains("deactivate yourself"), "{page}");
+    assert!(!page.contains("Deactivate root?"), "{page}");
 
     member(test, "default_tenant", "viewer").await;
     let (_, page) = browse(test, 1, &users, &session, &[]);
