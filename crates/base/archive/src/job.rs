@@ -6,6 +6,7 @@ use std::time::Duration;
 use conclave_runtime::isolation::{self, Job, JobLimits, Parent};
 use serde::{Deserialize, Serialize};
 
+use crate::links::Symlinks;
 use crate::unpack::extract;
 use crate::{ArchiveError, ArchiveKind, Limits};
 
@@ -22,6 +23,7 @@ pub struct UnpackJob {
     archive: PathBuf,
     into: PathBuf,
     limits: Limits,
+    symlinks: Symlinks,
 }
 
 impl Job for UnpackJob {
@@ -40,7 +42,7 @@ impl Job for UnpackJob {
     }
 
     fn run(self, _: &Parent<'_, ()>) -> Self::Output {
-        extract(&self.archive, &self.into, &self.limits)
+        extract(&self.archive, &self.into, &self.limits, self.symlinks)
     }
 }
 
@@ -48,12 +50,26 @@ impl Job for UnpackJob {
 ///
 /// # Errors
 /// See [`ArchiveError`]. After an error, `into` does not exist.
-#[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
 pub fn unpack(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKind, ArchiveError> {
+    run_job(archive, into, limits, Symlinks::Keep)
+}
+
+/// Like [`unpack`], but replaces each symbolic link with a copy of its target, which counts against the limits. A link
+/// whose target does not exist is omitted.
+///
+/// # Errors
+/// See [`unpack`]. A link is also rejected if it forms a loop, or leaves the archive's only top-level directory.
+pub fn unpack_dereferenced(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKind, ArchiveError> {
+    run_job(archive, into, limits, Symlinks::Dereference)
+}
+
+#[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
+fn run_job(archive: &Path, into: &Path, limits: &Limits, symlinks: Symlinks) -> Result<ArchiveKind, ArchiveError> {
     let job = UnpackJob {
         archive: archive.to_owned(),
         into: into.to_owned(),
         limits: limits.clone(),
+        symlinks,
     };
     let outcome = isolation::run(job).unwrap_or_else(|failure| Err(ArchiveError::Job(failure)));
     if outcome.is_err() {

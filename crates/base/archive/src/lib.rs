@@ -1,15 +1,16 @@
 //! Safe extraction of untrusted archives. Extraction stays inside one directory and within size limits, or it fails.
 //!
 //! Supports zip, tar, tar.gz and tar.bz2, detected by their magic bytes. Nothing is written outside the target
-//! directory. Symbolic links that point outside it are rejected, as are archives that would fill the disk. This crate
-//! does not interpret the contents of an archive.
+//! directory. Links that point outside it are rejected, as are archives that would fill the disk. A hard link becomes
+//! a copy. This crate does not interpret the contents of an archive.
 
 mod job;
 mod kind;
+mod links;
 mod metered;
 mod unpack;
 
-pub use job::{UnpackJob, unpack};
+pub use job::{UnpackJob, unpack, unpack_dereferenced};
 pub use kind::ArchiveKind;
 pub use unpack::{ArchiveError, Limits, single_dir};
 

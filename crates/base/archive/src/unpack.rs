@@ -3,13 +3,14 @@
 use std::borrow::Cow;
 use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
 use conclave_runtime::isolation::{JobFailed, io_error};
 use serde::{Deserialize, Serialize};
 
 use crate::ArchiveKind;
+use crate::links::Symlinks;
 use crate::metered::{Meter, Metered};
 
 /// Limits on the unpacked size of an archive.
@@ -43,7 +44,7 @@ pub enum ArchiveError {
     /// The archive is corrupt.
     #[error("the archive is damaged: {0}")]
     Damaged(String),
-    /// An entry escapes the target directory, or is not a file, directory or symbolic link.
+    /// An entry escapes the target directory, forms a loop, or is not a file, directory or link.
     #[error("archive entry {0:?} was rejected: {1}")]
     Rejected(String, Cow<'static, str>),
     /// The archive exceeds a limit.
@@ -69,7 +70,12 @@ impl ArchiveError {
     }
 }
 
-pub(crate) fn extract(archive: &Path, into: &Path, limits: &Limits) -> Result<ArchiveKind, ArchiveError> {
+pub(crate) fn extract(
+    archive: &Path,
+    into: &Path,
+    limits: &Limits,
+    symlinks: Symlinks,
+) -> Result<ArchiveKind, ArchiveError> {
     let io_error = |source| ArchiveError::System {
         path: archive.to_owned(),
         source,
@@ -94,6 +100,7 @@ pub(crate) fn extract(archive: &Path, into: &Path, limits: &Limits) -> Result<Ar
         limits,
         entries: 0,
         bytes: 0,
+        symlinks: Vec::new(),
         free,
         available_inodes: inodes.map_or(u64::MAX, conclave_runtime::Inodes::available),
     };
@@ -104,7 +111,11 @@ pub(crate) fn extract(archive: &Path, into: &Path, limits: &Limits) -> Result<Ar
         ArchiveKind::TarGz => extractor.extract_tar(flate2::read::MultiGzDecoder::new(reader)),
         ArchiveKind::TarBz2 => extractor.extract_tar(bzip2::read::MultiBzDecoder::new(reader)),
     };
-    outcome.map(|()| kind)
+    outcome?;
+    if symlinks == Symlinks::Dereference {
+        extractor.dereference_symlinks()?;
+    }
+    Ok(kind)
 }
 
 /// Entries that the macOS Finder adds to the archives that it creates.
@@ -120,8 +131,10 @@ pub fn single_dir(dir: &Path) -> Option<PathBuf> {
     (second.is_none() && first.file_type().ok()?.is_dir()).then(|| first.path())
 }
 
-struct Extractor<'a> {
-    root: &'a Path,
+pub(crate) struct Extractor<'a> {
+    pub(crate) root: &'a Path,
+    /// The symbolic links that have been created. A later entry may have replaced one.
+    pub(crate) symlinks: Vec<PathBuf>,
     limits: &'a Limits,
     /// Free disk space when extraction started, in bytes.
     free: u64,
@@ -169,7 +182,7 @@ impl Extractor<'_> {
                     .take(4096)
                     .read_to_string(&mut link)
                     .map_err(|error| ArchiveError::Damaged(error.to_string()))?;
-                self.link(&name, &path, Path::new(&link))?;
+                self.symlink(&name, &path, Path::new(&link))?;
             } else {
                 self.file(&path, mode, &mut entry)?;
             }
@@ -196,13 +209,17 @@ impl Extractor<'_> {
                 }
                 tar::EntryType::Symlink => {
                     let link = entry.link_name().map_err(damaged)?.unwrap_or_default().into_owned();
-                    self.link(&name, &path, &link)?;
+                    self.symlink(&name, &path, &link)?;
+                }
+                tar::EntryType::Link => {
+                    let target = entry.link_name().map_err(damaged)?.unwrap_or_default();
+                    self.hard_link(&name, &path, &target.to_string_lossy())?;
                 }
                 tar::EntryType::XGlobalHeader | tar::EntryType::XHeader => {}
                 _ => {
                     return Err(ArchiveError::Rejected(
                         name,
-                        "it is not a regular file, directory or symbolic link".into(),
+                        "it is not a regular file, directory or link".into(),
                     ));
                 }
             }
@@ -212,6 +229,11 @@ impl Extractor<'_> {
 
     /// Returns the validated destination path of an entry, and counts the entry against the limit.
     fn entry_path(&mut self, name: &str) -> Result<PathBuf, ArchiveError> {
+        self.count_entry()?;
+        self.confined_path(name)
+    }
+
+    pub(crate) fn count_entry(&mut self) -> Result<(), ArchiveError> {
         self.entries += 1;
         if self.entries > self.limits.entries {
             return Err(ArchiveError::TooLarge(format!("{} entries", self.limits.entries)));
@@ -224,6 +246,11 @@ impl Extractor<'_> {
             });
         }
         self.available_inodes -= 1;
+        Ok(())
+    }
+
+    /// Returns the path of an entry below the root. Only its last component may be a symbolic link.
+    pub(crate) fn confined_path(&self, name: &str) -> Result<PathBuf, ArchiveError> {
         let rejected = |reason: &'static str| ArchiveError::Rejected(name.to_owned(), reason.into());
         let mut path = self.root.to_owned();
         for component in Path::new(name).components() {
@@ -240,14 +267,14 @@ impl Extractor<'_> {
         Ok(path)
     }
 
-    fn create_dir(&self, path: &Path) -> Result<(), ArchiveError> {
+    pub(crate) fn create_dir(&self, path: &Path) -> Result<(), ArchiveError> {
         std::fs::create_dir_all(path).map_err(|source| ArchiveError::System {
             path: path.to_owned(),
             source,
         })
     }
 
-    fn file(&mut self, path: &Path, mode: u32, content: &mut dyn Read) -> Result<(), ArchiveError> {
+    pub(crate) fn file(&mut self, path: &Path, mode: u32, content: &mut dyn Read) -> Result<(), ArchiveError> {
         let io_error = |source| ArchiveError::System {
             path: path.to_owned(),
             source,
@@ -291,45 +318,6 @@ impl Extractor<'_> {
         // The owner can always write, and no other account can. The setuid, setgid and sticky bits are dropped.
         let permissions = std::fs::Permissions::from_mode((mode & 0o755) | 0o600);
         file.set_permissions(permissions).map_err(io_error)
-    }
-
-    fn link(&self, name: &str, path: &Path, link: &Path) -> Result<(), ArchiveError> {
-        let rejected = || ArchiveError::Rejected(name.to_owned(), "the link points outside the archive".into());
-        if link.to_str().is_none() {
-            return Err(ArchiveError::Rejected(
-                name.to_owned(),
-                "the link's target is not valid UTF-8".into(),
-            ));
-        }
-        let parent_dir = path.parent().unwrap_or(self.root);
-        let mut depth = parent_dir
-            .strip_prefix(self.root)
-            .map_err(|_| rejected())?
-            .components()
-            .count();
-        // The target is normalized so that `..` appears only at its start. After another symbolic link, `..` would
-        // resolve to a different location than the one checked here.
-        let mut normalized = PathBuf::new();
-        for component in link.components() {
-            match component {
-                Component::Normal(component) => normalized.push(component),
-                Component::CurDir => {}
-                Component::ParentDir if normalized.file_name().is_some() => drop(normalized.pop()),
-                Component::ParentDir => {
-                    depth = depth.checked_sub(1).ok_or_else(rejected)?;
-                    normalized.push(component);
-                }
-                _ => return Err(rejected()),
-            }
-        }
-        if normalized.as_os_str().is_empty() {
-            normalized.push(".");
-        }
-        self.create_dir(parent_dir)?;
-        symlink(normalized, path).map_err(|source| ArchiveError::System {
-            path: path.to_owned(),
-            source,
-        })
     }
 }
 
