@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-use crate::construct::{CollectionKind, Constructor};
+use crate::construct::{CollectionKind, Constructor, RespelledScalars};
 use crate::scanner::Scanner;
 use crate::token::{Mark, TokenKind};
 use crate::{DuplicateKey, Kind, Limits, Node, SharedStr, Stage, YamlError};
@@ -64,6 +64,13 @@ impl<'t, 'l> Composer<'t, 'l> {
         // Syntax errors are ignored here. They are reported when the caller parses the values.
         drop(self.run());
         self.constructor.duplicate_keys()
+    }
+
+    pub(crate) fn respelled_scalars(mut self) -> RespelledScalars {
+        self.constructor.track_respelled_scalars();
+        // Syntax errors are ignored here. They are reported when the caller parses the values.
+        drop(self.run());
+        self.constructor.respelled_scalars()
     }
 
     /// Parses the only document and returns its value, or `None` if the input has no document.

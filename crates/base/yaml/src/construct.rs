@@ -25,6 +25,8 @@ pub(crate) struct Constructor<'t> {
     first_error: Option<YamlError>,
     /// `None` unless the caller requested duplicate keys.
     duplicates: Option<Vec<DuplicateKey>>,
+    /// `None` unless the caller requested respelled scalars.
+    respelled: Option<RespelledScalars>,
     /// Whether anything is an error that JSON would not show as it was written.
     is_exact: bool,
 }
@@ -40,6 +42,9 @@ pub struct DuplicateKey {
     pub duplicate: SourcePosition,
 }
 
+/// The source text of each plain scalar whose value JSON spells differently, such as `1.10`, `010` or `no`.
+pub type RespelledScalars = HashMap<SourcePosition, String>;
+
 /// Maximum size of a mapping that is checked for duplicate keys by linear search.
 const MAX_LINEAR_SEARCH_KEYS: usize = 12;
 
@@ -54,13 +59,31 @@ impl<'t> Constructor<'t> {
         self.is_exact = true;
     }
 
-    /// Rejects a plain scalar such as `010` or `no`. Only the case of `true` and `false` and the form of null are free.
-    fn reject_if_respelled(&mut self, text: &str, kind: &Kind, position: SourcePosition) {
+    pub(crate) fn track_respelled_scalars(&mut self) {
+        self.respelled = Some(RespelledScalars::new());
+    }
+
+    pub(crate) fn respelled_scalars(self) -> RespelledScalars {
+        self.respelled.unwrap_or_default()
+    }
+
+    /// Rejects or records a plain scalar such as `010` or `no`. Only the case of `true` and `false` and the form of
+    /// null are free.
+    fn check_spelling(&mut self, text: &str, kind: &Kind, position: SourcePosition) {
         let stored = Node::new(kind.clone(), position).to_json();
-        if !stored.is_null() && !stored.to_string().eq_ignore_ascii_case(text) {
+        if stored.is_null() || stored.to_string().eq_ignore_ascii_case(text) {
+            return;
+        }
+        if self.is_exact {
             let message =
                 format!("{text} would be stored as {stored}. Enter it in that way, or put it in double quotes");
             self.fail(message, position);
+        }
+        // All scalars beyond the last column share one position, which therefore identifies none of them.
+        if let Some(respelled) = &mut self.respelled
+            && position.column < u16::MAX
+        {
+            respelled.insert(position, text.to_owned());
         }
     }
 
@@ -154,8 +177,8 @@ impl<'t> Constructor<'t> {
     fn plain(&mut self, text: Cow<'t, str>, position: SourcePosition) -> Kind {
         match scalar::resolve(&text) {
             Ok(Some(kind)) => {
-                if self.is_exact {
-                    self.reject_if_respelled(&text, &kind, position);
+                if self.is_exact || self.respelled.is_some() {
+                    self.check_spelling(&text, &kind, position);
                 }
                 kind
             }

@@ -25,11 +25,11 @@ mod tag;
 mod timestamp;
 mod token;
 
-pub use construct::DuplicateKey;
+pub use construct::{DuplicateKey, RespelledScalars};
 pub use decode::decode;
 pub use error::{Stage, YamlError};
 pub use node::{Kind, Node, SharedStr, SourcePosition};
-pub use parse::{Limits, duplicate_keys, parse, parse_exact, parse_source};
+pub use parse::{Limits, duplicate_keys, parse, parse_exact, parse_source, respelled_scalars};
 pub use spaces::explain_unusual_space;
 
 /// Parses YAML into JSON, discarding source positions.

@@ -1,7 +1,7 @@
 //! The parser's entry points and resource limits.
 
 use crate::compose::Composer;
-use crate::{DuplicateKey, Kind, Node, SourcePosition, Stage, YamlError, explain_unusual_space};
+use crate::{DuplicateKey, Kind, Node, RespelledScalars, SourcePosition, Stage, YamlError, explain_unusual_space};
 
 /// Resource limits for parsing one input.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,6 +80,12 @@ fn parse_with<'t, 'l>(
 pub fn duplicate_keys(text: &str, source: u16, limits: &Limits) -> Vec<DuplicateKey> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     Composer::new(text, source, limits).duplicate_keys()
+}
+
+/// Returns the scalars that lose their spelling, up to the first syntax error. See [`parse_source`] for `source`.
+pub fn respelled_scalars(text: &str, source: u16, limits: &Limits) -> RespelledScalars {
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    Composer::new(text, source, limits).respelled_scalars()
 }
 
 /// Rejects control characters and other characters that YAML does not allow.

@@ -2,8 +2,10 @@
 
 use std::fmt;
 
-use conclave_yaml::{SharedStr, SourcePosition};
+use conclave_yaml::{RespelledScalars, SharedStr, SourcePosition};
 
+use crate::lint::Lint;
+use crate::missing_plugins::MissingPlugins;
 use crate::{BlueprintError, ErrorClass};
 
 /// A blueprint error with its source position.
@@ -75,6 +77,7 @@ pub(crate) struct ErrorReport {
     sources: Vec<Source>,
     errors: Vec<(Rank, Diagnostic)>,
     stage: Stage,
+    pub(crate) missing_plugins: MissingPlugins,
 }
 
 /// The parsing stage in which an error is found.
@@ -134,6 +137,14 @@ fn rank(stage: Stage, error: &BlueprintError) -> Rank {
 }
 
 impl ErrorReport {
+    /// Creates a report for which the import of a plugin that is not available is no error.
+    pub(crate) fn allowing_missing_plugins() -> Self {
+        Self {
+            missing_plugins: MissingPlugins::allowed(),
+            ..Self::default()
+        }
+    }
+
     /// Registers a file and returns the number that its source positions carry. Returns `None` if there are too many
     /// files.
     pub(crate) fn add_source(&mut self, name: &str, text: SharedStr, is_own: bool) -> Option<u16> {
@@ -220,16 +231,20 @@ impl ErrorReport {
         }
     }
 
-    /// Converts warnings to diagnostics without recording them as errors.
-    pub(crate) fn warnings(
-        &self,
-        items: impl IntoIterator<Item = (BlueprintError, SourcePosition, Option<String>)>,
-    ) -> Vec<Diagnostic> {
-        items
-            .into_iter()
-            .take(MAX_ERRORS)
-            .map(|(error, position, suggestion)| self.diagnostic(error, position, suggestion))
-            .collect()
+    /// Converts lints to diagnostics in source order, without recording them as errors.
+    pub(crate) fn diagnostics(&self, mut lints: Vec<Lint>) -> Vec<Diagnostic> {
+        lints.sort_by_key(|lint| (lint.position.source, lint.position.line, lint.position.column));
+        // An anchored value is visited once for each of its aliases.
+        lints.dedup_by(|a, b| a.position == b.position && a.error.message == b.error.message);
+        lints.truncate(MAX_ERRORS);
+        let diagnostic = |lint: Lint| self.diagnostic(lint.error, lint.position, lint.suggestion);
+        lints.into_iter().map(diagnostic).collect()
+    }
+
+    /// Parses a file again to find the scalars that have lost their spelling.
+    pub(crate) fn respelled_scalars(&self, source: u16) -> RespelledScalars {
+        let text = self.sources.get(usize::from(source)).map_or("", |source| &*source.text);
+        conclave_yaml::respelled_scalars(text, source, &conclave_yaml::Limits::default())
     }
 
     pub(crate) fn is_in_own_file(&self, position: SourcePosition) -> bool {
@@ -273,6 +288,15 @@ impl ErrorReport {
 
 /// Returns the known name that is most similar to an unknown name, if any is close enough.
 pub(crate) fn closest_name<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> Option<String> {
+    closest_name_within(name, known, 4)
+}
+
+/// Like [`closest_name`], with at most `max_edits` edits. A short name allows fewer.
+pub(crate) fn closest_name_within<'n>(
+    name: &str,
+    known: impl IntoIterator<Item = &'n str>,
+    max_edits: usize,
+) -> Option<String> {
     /// Maximum length of a compared name. Longer names are not treated as typos, and the comparison takes quadratic
     /// time.
     const MAX_NAME_BYTES: usize = 120;
@@ -281,7 +305,7 @@ pub(crate) fn closest_name<'n>(name: &str, known: impl IntoIterator<Item = &'n s
     if name.len() > MAX_NAME_BYTES {
         return None;
     }
-    let max_edits = (name.chars().count() / 3).clamp(1, 4);
+    let max_edits = (name.chars().count() / 3).clamp(1, max_edits);
     known
         .into_iter()
         .take(MAX_CANDIDATES)

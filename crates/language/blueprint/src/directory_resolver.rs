@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 use std::path::{Component, Path, PathBuf};
 
+use conclave_yaml::Node;
+
 use crate::builtin_types;
 use crate::resolver::{Import, PluginMetadata, Resolver, StoredPlugin};
 
@@ -20,6 +22,16 @@ pub struct DirectoryResolver {
     root: PathBuf,
     resources: Vec<Resources>,
     records: HashMap<String, PluginMetadata>,
+    plugin_files: Vec<PluginFile>,
+}
+
+/// A plugin's YAML file outside the resource directories.
+#[derive(Debug)]
+struct PluginFile {
+    package: String,
+    version: String,
+    /// The canonical path.
+    path: PathBuf,
 }
 
 /// A resource directory.
@@ -77,6 +89,35 @@ impl DirectoryResolver {
         self
     }
 
+    /// Adds the YAML file of a plugin, which serves the imports of the package that it declares.
+    ///
+    /// # Errors
+    /// The reason why the file cannot be read, or is not that of a plugin.
+    pub fn with_plugin_file(mut self, file: &Path) -> Result<Self, String> {
+        let path = file.canonicalize().map_err(|error| error.to_string())?;
+        let text = std::fs::read(&path).and_then(conclave_yaml::decode);
+        let text = text.map_err(|error| error.to_string())?;
+        let root = conclave_yaml::parse(&text, &conclave_yaml::Limits::default()).map_err(|error| error.to_string())?;
+        let known_files = self.plugin_files.len();
+        for (_, plugin) in root.get("plugins").and_then(Node::as_map).unwrap_or_default() {
+            if let Some(package) = plugin.get("package_name").and_then(Node::as_str) {
+                self.plugin_files.push(PluginFile {
+                    package: package.to_owned(),
+                    version: plugin.get("package_version").map_or("0".into(), Node::key_string),
+                    path: path.clone(),
+                });
+            }
+        }
+        if self.plugin_files.len() == known_files {
+            return Err("it declares no plugin with a package_name".into());
+        }
+        Ok(self)
+    }
+
+    fn is_plugin_file(&self, canonical_path: &Path) -> bool {
+        self.plugin_files.iter().any(|file| file.path == canonical_path)
+    }
+
     /// Sets the stored metadata of a plugin.
     #[must_use]
     pub fn with_plugin_record(mut self, package: &str, record: PluginMetadata) -> Self {
@@ -88,6 +129,9 @@ impl DirectoryResolver {
     /// leads outside all of them.
     fn confined_path(&self, path: &Path) -> Option<PathBuf> {
         let real = path.canonicalize().ok().filter(|path| path.is_file())?;
+        if self.is_plugin_file(&real) {
+            return Some(real);
+        }
         let dirs = std::iter::once(&self.root).chain(self.resources.iter().map(|resources| &resources.dir));
         dirs.filter_map(|dir| dir.canonicalize().ok())
             .any(|dir| real.starts_with(dir))
@@ -226,7 +270,15 @@ impl Resolver for DirectoryResolver {
                 metadata: record.cloned(),
             }
         };
-        dirs.map(stored).collect()
+        let mut plugins: Vec<StoredPlugin> = dirs.map(stored).collect();
+        for file in self.plugin_files.iter().filter(|file| file.package == package) {
+            plugins.push(StoredPlugin {
+                version: file.version.clone(),
+                files: vec![file.path.to_string_lossy().into_owned()],
+                ..StoredPlugin::default()
+            });
+        }
+        plugins
     }
 
     fn blueprint(&self, id: &str) -> Option<String> {
@@ -248,7 +300,7 @@ impl Resolver for DirectoryResolver {
             .iter()
             .filter_map(|resources| resources.dir.canonicalize().ok());
         let mut other_dirs = resource_dirs.filter(|dir| !root.starts_with(dir));
-        file.starts_with(&root) && !other_dirs.any(|dir| file.starts_with(dir))
+        file.starts_with(&root) && !self.is_plugin_file(&file) && !other_dirs.any(|dir| file.starts_with(dir))
     }
 
     fn display_name(&self, location: &str) -> String {

@@ -4,14 +4,11 @@ use conclave_yaml::SourcePosition;
 use jiff::civil::Date;
 
 use crate::build::{BuildSettings, Today, build, check_shapes};
-use crate::diagnostic::{Diagnostic, Diagnostics, ErrorReport};
+use crate::diagnostic::{Diagnostics, ErrorReport};
 use crate::document::{ImportBudget, LoadedBlueprint, Loader};
-use crate::misspelled_calls::find_misspelled_calls;
 use crate::parse_budget::ParseBudget;
 use crate::plan::Plan;
-use crate::replaced_relationships::find_replaced_relationships;
 use crate::resolver::{Import, Resolver};
-use crate::{BlueprintError, ErrorClass};
 
 /// Options for parsing a blueprint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,64 +41,14 @@ pub fn parse(main: &str, resolver: &dyn Resolver) -> Result<Plan, Diagnostics> {
 /// # Errors
 /// See [`parse`].
 pub fn parse_with(main: &str, resolver: &dyn Resolver, options: &ParseOptions) -> Result<Plan, Diagnostics> {
-    read(main, resolver, options).0
+    read(main, resolver, options, ErrorReport::default()).0
 }
 
-/// The result of validating a blueprint, for its author.
-#[derive(Debug)]
-pub struct Validation {
-    /// The result of [`parse`], except that the blueprint's own files must not lose a definition to a later one: a
-    /// duplicate key, or a relationship with operations.
-    pub plan: Result<Plan, Diagnostics>,
-    /// Constructs that are valid but probably unintended, such as a misspelled function name, and the lost
-    /// definitions in files that the author cannot correct.
-    pub warnings: Vec<Diagnostic>,
-}
+pub(crate) type ParseOutput = (Result<Plan, Diagnostics>, Option<LoadedBlueprint>, ErrorReport);
 
-/// Parses a blueprint and also checks it for likely mistakes.
-pub fn validate(main: &str, resolver: &dyn Resolver) -> Validation {
-    let (plan, loaded, report) = read(main, resolver, &ParseOptions::default());
-    let mut lost_definitions = report.duplicate_keys();
-    let mut warnings = Vec::new();
-    if let Some(loaded) = &loaded {
-        for call in find_misspelled_calls(&loaded.document) {
-            let message = format!(
-                "'{}' is not a known function, so it is treated as a plain value",
-                call.name
-            );
-            let warning = BlueprintError::new(ErrorClass::Format, message, "");
-            warnings.push((warning, call.position, Some(call.suggestion)));
-        }
-        if let Ok(plan) = &plan {
-            lost_definitions.extend(find_replaced_relationships(plan, &loaded.document));
-        }
-    }
-    let mut mistakes = Vec::new();
-    for (error, position) in lost_definitions {
-        if report.is_in_own_file(position) {
-            mistakes.push((error, position, None));
-        } else {
-            warnings.push((error, position, None));
-        }
-    }
-    let mistakes = report.warnings(mistakes);
-    let plan = match plan {
-        Ok(_) if !mistakes.is_empty() => Err(Diagnostics(mistakes)),
-        Err(Diagnostics(mut errors)) => {
-            errors.extend(mistakes);
-            Err(Diagnostics(errors))
-        }
-        plan => plan,
-    };
-    let warnings = report.warnings(warnings);
-    Validation { plan, warnings }
-}
-
-type ParseOutput = (Result<Plan, Diagnostics>, Option<LoadedBlueprint>, ErrorReport);
-
-fn read(main: &str, resolver: &dyn Resolver, options: &ParseOptions) -> ParseOutput {
+pub(crate) fn read(main: &str, resolver: &dyn Resolver, options: &ParseOptions, report: ErrorReport) -> ParseOutput {
     let parse_budget = ParseBudget::new(resolver);
-    let read = read_with_budget(&parse_budget, main, resolver, options);
+    let read = read_with_budget(&parse_budget, main, resolver, options, report);
     let Some(error) = parse_budget.limit_error() else {
         return read;
     };
@@ -115,8 +62,8 @@ fn read_with_budget(
     main: &str,
     resolver: &dyn Resolver,
     options: &ParseOptions,
+    mut report: ErrorReport,
 ) -> ParseOutput {
-    let mut report = ErrorReport::default();
     let location = resolver
         .locate(Import::Relative { from: "", path: main })
         .unwrap_or_else(|| main.to_owned());
@@ -205,7 +152,7 @@ mod tests {
         let resolver = DirectoryResolver::new(dir.path()).with_resources(&resources);
         let validation = validate("blueprint.yaml", &resolver);
         assert!(validation.plan.is_ok(), "{validation:?}");
-        assert!(validation.warnings[0].message.contains("'t' is defined twice"));
+        assert!(validation.notes[0].message.contains("'t' is defined twice"));
 
         std::fs::write(dir.path().join("plugin.yaml"), imported).unwrap();
         let errors = validate("blueprint.yaml", &resolver).plan.unwrap_err();

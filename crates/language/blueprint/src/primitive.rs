@@ -30,6 +30,10 @@ pub fn is_primitive(name: &str) -> bool {
     primitive_types().any(|known| known == name)
 }
 
+pub fn is_string_type(name: &str) -> bool {
+    matches!(name, "string" | "textarea")
+}
+
 /// Returns whether values of the type are IDs of entities, which only a search in the manager can validate.
 pub fn is_id_type(name: &str) -> bool {
     ID_TYPES_1_4.contains(&name) || ID_TYPES_1_5.contains(&name)

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use conclave_archive::{ArchiveKind, Limits, single_dir, unpack};
+use conclave_archive::{ArchiveKind, Limits, single_dir, unpack_dereferenced};
 use conclave_blueprint::Plan;
 use conclave_filesync::{FileSync, FileSyncError};
 use conclave_model::stored::{self, PlanPlugins};
@@ -16,7 +16,7 @@ use unicode_normalization::UnicodeNormalization;
 use uuid::Uuid;
 
 use crate::isolated::in_parser_slot;
-use crate::parse_job::{BlueprintSource, ImportQuery, ParseJob, invalid_blueprint};
+use crate::parse_job::{BlueprintSource, Findings, ImportQuery, ParseJob, invalid_blueprint};
 use crate::plugin_catalog::MissingPlugins;
 use crate::url_imports::MissingUrls;
 use crate::{Error, Result, Services, Session};
@@ -60,6 +60,18 @@ impl Session {
         main: &str,
         purpose: ParsePurpose,
     ) -> Result<ParsedBlueprint> {
+        let (parsed, _) = Box::pin(self.validate_directory(root, main, purpose)).await?;
+        parsed
+    }
+
+    /// Like [`Self::parse_directory`], with the warnings, which an invalid blueprint can have too. The inner error is
+    /// the parser's.
+    pub(crate) async fn validate_directory(
+        &self,
+        root: &Path,
+        main: &str,
+        purpose: ParsePurpose,
+    ) -> Result<(Result<ParsedBlueprint>, Findings)> {
         let reader = self.reader()?;
         let mut plugins = MissingPlugins::default();
         let urls = MissingUrls::default();
@@ -69,7 +81,7 @@ impl Session {
         loop {
             let main = main.to_owned();
             let source = BlueprintSource::Upload { main, is_strict };
-            let parsed = self
+            let (parsed, findings) = self
                 .run_parser(&reader, root, source, plugins.clone(), urls.clone())
                 .await?;
             let is_plugin_missing = !plugins.is_empty();
@@ -77,10 +89,11 @@ impl Session {
                 && (self.download_imports(&urls, root).await?
                     || is_upload && Box::pin(self.consult_catalog(&mut plugins)).await?);
             if !has_more_imports {
-                return parsed.map_err(|error| Error {
+                let parsed = parsed.map_err(|error| Error {
                     is_plugin_missing,
                     ..error
                 });
+                return Ok((parsed, findings));
             }
         }
     }
@@ -113,7 +126,8 @@ impl Services {
             MissingPlugins::default(),
             MissingUrls::default(),
         );
-        parsing.await?
+        let (parsed, _) = parsing.await?;
+        parsed
     }
 
     /// Parses a blueprint with the blueprints and plugins that `reader` may import. The inner error is the parser's.
@@ -124,7 +138,7 @@ impl Services {
         source: BlueprintSource,
         missing_plugins: MissingPlugins,
         missing_urls: MissingUrls,
-    ) -> Result<Result<ParsedBlueprint>> {
+    ) -> Result<(Result<ParsedBlueprint>, Findings)> {
         let plugins = self.store.plugins_importable(reader).await?;
         let job = ParseJob {
             root: root.to_owned(),
@@ -160,11 +174,12 @@ impl Services {
         if let Some(message) = read_failure.get() {
             return Err(Error::unavailable(message.clone()));
         }
-        let plan = parsed.map_err(|failure| match failure {
+        let outcome = parsed.map_err(|failure| match failure {
             JobFailed::Process(_) => Error::unavailable(format!("failed to parse the blueprint: {failure}")),
             _ => invalid_blueprint(format!("it cannot be parsed: {failure}"), None),
         })?;
-        Ok(plan.map(|plan| ParsedBlueprint::new(plan, &plugins)))
+        let parsed = outcome.plan.map(|plan| ParsedBlueprint::new(plan, &plugins));
+        Ok((parsed, outcome.findings))
     }
 }
 
@@ -186,14 +201,15 @@ async fn read_stored(files: &FileSync, path: &str) -> Result<Result<String, Stri
     }
 }
 
-/// Unpacks a blueprint's archive, and returns its kind and the blueprint's root.
+/// Unpacks a blueprint's archive, and returns its kind and the blueprint's root. Links become copies, as they do when
+/// `cfy` packs a directory, so no reader of a blueprint's files has to follow one.
 pub(crate) async fn unpack_blueprint(
     tenant: &TenantName,
     archive: PathBuf,
     dir: PathBuf,
 ) -> Result<(ArchiveKind, PathBuf)> {
     let unpack_all = move || {
-        let kind = unpack(&archive, &dir, &Limits::default())?;
+        let kind = unpack_dereferenced(&archive, &dir, &Limits::default())?;
         let root = single_dir(&dir).unwrap_or(dir);
         add_composed_names(&root, Path::new(""))?;
         Ok((kind, root))
@@ -212,10 +228,9 @@ fn add_composed_names(root: &Path, dir: &Path) -> std::io::Result<()> {
             path.to_str()
                 .map_or_else(|| path.clone(), |path| path.nfc().collect::<String>().into()),
         );
-        let is_link = |path: &Path| path.starts_with(root) && path.is_symlink();
         if kind.is_dir() {
             add_composed_names(root, &path)?;
-        } else if kind.is_file() && !composed.ancestors().any(is_link) && !composed.exists() {
+        } else if kind.is_file() && !composed.exists() {
             composed.parent().map_or(Ok(()), std::fs::create_dir_all)?;
             std::fs::hard_link(entry.path(), composed)?;
         }

@@ -7,14 +7,15 @@ use conclave_model::stored::{self, PlanMetadata};
 use conclave_model::{
     Blueprint, BlueprintId, BlueprintState, ErrorCode, Execution, New, UploadBlueprint, UploadExecution, non_empty,
 };
-use conclave_runtime::{TempWorkDir, compute};
-use conclave_store::{NewBlueprint, ResourceWithFiles, TenantScope, request_transaction};
-use conclave_types::ExecutionId;
+use conclave_runtime::{TempWorkDir, clock, compute};
+use conclave_store::{Masked, NewBlueprint, ResourceWithFiles, TenantScope, request_transaction};
+use conclave_types::{EventKind, EventRecord, ExecutionId};
 use serde_json::Value;
 use uuid::Uuid;
 
 use crate::blueprint_parser::{INVALID_PREFIX, ParsePurpose, ParsedBlueprint, unpack_blueprint};
 use crate::labels::Labels;
+use crate::parse_job::Findings;
 use crate::staging::{StagedFiles, already_exists_error};
 use crate::{Error, Result, Session, on_blocking_pool};
 
@@ -27,6 +28,36 @@ struct Unpacked {
     work_dir: TempWorkDir,
     /// The uploaded plugins that the blueprint uses.
     plugins: Vec<Uuid>,
+}
+
+/// An upload that has been parsed but not stored.
+struct ParsedUpload {
+    new: NewBlueprint,
+    /// `None` if the blueprint is invalid.
+    unpacked: Option<Unpacked>,
+    log: Vec<Masked<EventRecord>>,
+}
+
+/// Converts the findings to log records of the upload's execution.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "an upload has no deployment, and the parser reads no secrets"
+)]
+fn upload_log(execution: ExecutionId, findings: Findings) -> Vec<Masked<EventRecord>> {
+    let mut log = Vec::new();
+    for (level, messages) in [("warning", findings.warnings), ("info", findings.notes)] {
+        for message in messages {
+            let kind = EventKind::Log {
+                logger: "blueprint".into(),
+                level: level.into(),
+            };
+            log.push(Masked::unchecked(EventRecord {
+                message,
+                ..EventRecord::new(Uuid::now_v7(), execution, kind, clock::now())
+            }));
+        }
+    }
+    log
 }
 
 impl Session {
@@ -46,12 +77,13 @@ impl Session {
         archive: &Path,
         is_recorded: bool,
     ) -> Result<Option<Blueprint>> {
-        let (new, unpacked) = self.parse_upload(id, options, archive).await?;
+        let ParsedUpload { new, unpacked, log } = self.parse_upload(id, options, archive).await?;
         compute(move || drop(unpacked)).await?;
         if !is_recorded {
             return Ok(None);
         }
         self.store.blueprint_validation_record(&new).await?;
+        self.store.events_insert(&log).await?;
         let execution: Execution = self
             .store
             .get(&TenantScope::All, &new.upload_execution.to_string())
@@ -78,14 +110,16 @@ impl Session {
         }))
     }
 
-    /// Parses, replicates and stores a blueprint. `archive` must be in the work directory, and is moved.
+    /// Parses, replicates and stores a blueprint. `archive` must be in the work directory, and is moved. Also returns
+    /// whether the log of the upload has findings.
     pub async fn blueprint_upload(
         &self,
         id: &New<BlueprintId>,
         options: UploadBlueprint,
         archive: &Path,
-    ) -> Result<Blueprint> {
-        let (new, unpacked) = self.parse_upload(id, options, archive).await?;
+    ) -> Result<(Blueprint, bool)> {
+        let ParsedUpload { new, unpacked, log } = self.parse_upload(id, options, archive).await?;
+        let has_findings = !log.is_empty();
         let Some(Unpacked {
             kind,
             root,
@@ -94,7 +128,8 @@ impl Session {
         }) = unpacked
         else {
             self.store.blueprint_create(&new).await?;
-            return self.read(id).await;
+            self.store.events_insert(&log).await?;
+            return Ok((self.read(id).await?, has_findings));
         };
         let archive_dir = work_dir.path().join("archive");
         std::fs::create_dir(&archive_dir)?;
@@ -112,6 +147,7 @@ impl Session {
         let create = async move {
             store.plugins_lock(&new.tenant, &plugins).await?;
             store.blueprint_create(&new).await?;
+            store.events_insert(&log).await?;
             if let Some(digest) = digest {
                 store.blueprint_digest_set(&new.tenant, &new.id, &digest).await?;
             }
@@ -130,17 +166,12 @@ impl Session {
             drop(work_dir);
         };
         request_transaction::after_commit(finalize).await;
-        self.read(id).await
+        Ok((self.read(id).await?, has_findings))
     }
 
     /// Returns the row to store and the files. An invalid blueprint is an error, unless the upload is asynchronous: it
     /// then has a row with the reason, and no files.
-    async fn parse_upload(
-        &self,
-        id: &BlueprintId,
-        options: UploadBlueprint,
-        archive: &Path,
-    ) -> Result<(NewBlueprint, Option<Unpacked>)> {
+    async fn parse_upload(&self, id: &BlueprintId, options: UploadBlueprint, archive: &Path) -> Result<ParsedUpload> {
         if options.skip_execution {
             return Err(Error::bad_request(
                 "skip_execution is not supported: this manager parses every uploaded blueprint",
@@ -155,7 +186,8 @@ impl Session {
         let archive = archive.to_owned();
         let dir = work_dir.path().join("unpacked");
         let (kind, root) = unpack_blueprint(&reader.tenant, archive, dir).await?;
-        let parsed = Box::pin(self.parse_directory(&root, &main_file_name, ParsePurpose::Upload)).await;
+        let validated = Box::pin(self.validate_directory(&root, &main_file_name, ParsePurpose::Upload)).await;
+        let (parsed, findings) = validated.unwrap_or_else(|error| (Err(error), Findings::default()));
         let metadata: PlanMetadata = parsed
             .as_ref()
             .map(|parsed| stored::read(&parsed.plan))
@@ -187,6 +219,7 @@ impl Session {
             labels: labels.created_by(&reader.user),
             upload_execution: ExecutionId(Uuid::new_v4()),
         };
-        Ok((new, unpacked))
+        let log = upload_log(new.upload_execution, findings);
+        Ok(ParsedUpload { new, unpacked, log })
     }
 }

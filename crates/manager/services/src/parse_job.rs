@@ -4,10 +4,13 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conclave_blueprint::{BlueprintError, MemoryBudget, Plan, Resolver, parse, validate};
+use conclave_blueprint::{
+    BlueprintError, Diagnostic, Diagnostics, MemoryBudget, Plan, Resolver, parse, validate, validate_leniently,
+};
 use conclave_model::{ErrorCode, TenantName};
 use conclave_runtime::isolation::{Job, JobLimits, Parent};
 use conclave_store::{StoreError, StoredBlueprint};
+use conclave_types::mask_url_credentials;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -39,6 +42,19 @@ pub(crate) struct ParseJob {
     pub(crate) tenant: TenantName,
     pub(crate) blueprints: Vec<StoredBlueprint>,
     pub(crate) plugins: Vec<ImportablePlugin>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ParseOutcome {
+    pub(crate) plan: Result<Value>,
+    pub(crate) findings: Findings,
+}
+
+/// The messages about an upload other than its errors, each with its place.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Findings {
+    pub(crate) warnings: Vec<String>,
+    pub(crate) notes: Vec<String>,
 }
 
 /// The calls of [`ImportSource`].
@@ -82,7 +98,7 @@ impl ImportSource for &Parent<'_, ImportQuery> {
 impl Job for ParseJob {
     const NAME: &str = "blueprint";
     type Query = ImportQuery;
-    type Output = Result<Value>;
+    type Output = ParseOutcome;
 
     /// The parser has lower limits of its own, whose errors name a place in the blueprint.
     fn limits(&self) -> JobLimits {
@@ -94,12 +110,15 @@ impl Job for ParseJob {
         }
     }
 
-    fn run(self, parent: &Parent<'_, ImportQuery>) -> Result<Value> {
+    fn run(self, parent: &Parent<'_, ImportQuery>) -> ParseOutcome {
         let resolver = ManagerResolver::new(&self.root, parent, self.blueprints, &self.tenant);
         let resolver = resolver.with_plugins(self.plugins);
         match self.source {
             BlueprintSource::Upload { main, is_strict } => parse_files(&self.root, &main, is_strict, &resolver),
-            BlueprintSource::Stored { id, constraints } => parse_stored(&id, &resolver.with_constraints(constraints)),
+            BlueprintSource::Stored { id, constraints } => ParseOutcome {
+                plan: parse_stored(&id, &resolver.with_constraints(constraints)),
+                findings: Findings::default(),
+            },
         }
     }
 }
@@ -123,19 +142,48 @@ fn stored_form(plan: &Plan) -> Result<Value, BlueprintError> {
     Ok(stored)
 }
 
-/// Parses a blueprint and validates its policies.
-fn parse_files(root: &Path, main: &str, is_strict: bool, resolver: &impl Resolver) -> Result<Value> {
+fn parse_files(root: &Path, main: &str, is_strict: bool, resolver: &impl Resolver) -> ParseOutcome {
     if !root.join(main).is_file() {
-        return Err(invalid_blueprint(
-            format!("the archive has no {main}; {}", describe_yaml_files(root)),
-            None,
-        ));
+        let reason = format!("the archive has no {main}; {}", describe_yaml_files(root));
+        return ParseOutcome {
+            plan: Err(invalid_blueprint(reason, None)),
+            findings: Findings::default(),
+        };
     }
-    let parsed = if is_strict {
-        validate(main, resolver).plan
+    let validation = if is_strict {
+        validate(main, resolver)
     } else {
-        parse(main, resolver)
+        validate_leniently(main, resolver)
     };
+    ParseOutcome {
+        plan: plan_to_store(root, validation.plan, resolver),
+        findings: Findings {
+            warnings: log_lines(validation.warnings),
+            notes: log_lines(validation.notes),
+        },
+    }
+}
+
+/// Formats each diagnostic as one line that begins with its place.
+fn log_lines(mut diagnostics: Vec<Diagnostic>) -> Vec<String> {
+    /// A message quotes names from the blueprint, which can have any length.
+    const MAX_LINE_CHARS: usize = 1_000;
+    mask_credentials(&mut diagnostics);
+    let mut lines = Vec::new();
+    for found in diagnostics {
+        let advice = found.suggestion.map(|name| format!("; did you mean '{name}'?"));
+        let advice = mask_url_credentials(&advice.unwrap_or_default());
+        let line = format!(
+            "{}:{}:{}: {}{advice}",
+            found.file, found.line, found.column, found.message
+        );
+        lines.push(line.replace('\0', "<NUL>").chars().take(MAX_LINE_CHARS).collect());
+    }
+    lines
+}
+
+/// Returns the stored form of a plan, if its policies are valid too.
+fn plan_to_store(root: &Path, parsed: Result<Plan, Diagnostics>, resolver: &impl Resolver) -> Result<Value> {
     let plan = parsed.map_err(|mut errors| {
         mask_credentials(&mut errors.0);
         invalid_blueprint(errors.to_string(), Some(diagnostics_json(&errors.0, resolver)))

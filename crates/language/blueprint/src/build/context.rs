@@ -6,9 +6,10 @@ use conclave_yaml::{Node, SharedStr, SourcePosition};
 
 use super::BuildSettings;
 use crate::builtin_types::{self, TYPES};
-use crate::diagnostic::{ErrorReport, closest_name};
+use crate::diagnostic::{ErrorReport, closest_name, closest_name_within};
 use crate::document::{Document, Entry, LoadedBlueprint, Named, SectionBody};
 use crate::functions::FunctionName;
+use crate::missing_plugins::Definition;
 use crate::parse_budget::ParseBudget;
 use crate::primitive::primitive_types;
 use crate::schema::{PropertyError, PropertyErrorKind};
@@ -160,14 +161,35 @@ impl<'a> Context<'a> {
         name: &str,
         known: impl IntoIterator<Item = &'n str>,
     ) {
-        let has_types = self.has_entry("node_types", "cloudify.nodes.Root");
-        if !has_types && builtin_types::defines(name) {
+        if self.needs_builtin_types(name) {
             let message = format!("{}; it is defined in {TYPES}, which is not imported", error.message);
             self.report.add(BlueprintError { message, ..error }, position);
             return;
         }
         self.report
             .add_with_suggestion(error, position, closest_name(name, known));
+    }
+
+    /// Returns whether the built-in types define a name, but are not imported.
+    fn needs_builtin_types(&self, name: &str) -> bool {
+        !self.has_entry("node_types", "cloudify.nodes.Root") && builtin_types::defines(name)
+    }
+
+    /// Returns whether a name is undefined and may come from a missing plugin. If so, the assumption is recorded.
+    pub(super) fn assume_from_plugin(&mut self, definition: Definition, name: &str, position: SourcePosition) -> bool {
+        let section = definition.section();
+        if self.report.missing_plugins.is_empty() || self.has_entry(section, name) || self.needs_builtin_types(name) {
+            return false;
+        }
+        let known = match definition {
+            Definition::DataType => self.type_names(),
+            _ => self.names(section).collect(),
+        };
+        // Plugins share the long prefix of the built-in types, so more edits would match their names.
+        let find_similar = || closest_name_within(name, known, 1);
+        let missing_plugins = &mut self.report.missing_plugins;
+        missing_plugins.assume(definition, name, position, find_similar);
+        true
     }
 
     /// Reports the deferred unknown-key errors of an entry. Returns true if there were any.

@@ -8,6 +8,7 @@ use super::context::Context;
 use super::properties::{SchemaKind, SchemaReader, inherit, to_map};
 use super::topological_sort::{cycle_message, topological_sort};
 use crate::document::Named;
+use crate::missing_plugins::Definition;
 use crate::primitive::is_primitive;
 use crate::schema::{DataTypes as Types, Properties};
 use crate::{BlueprintError, ErrorClass, Map, Value};
@@ -56,6 +57,9 @@ pub(super) fn build(context: &mut Context<'_>) -> DataTypes {
     let mut value_counts: Named<u64> = Named::default();
     let mut built: Named<Map> = Named::default();
     let mut types = Types::default();
+    if !context.report.missing_plugins.is_empty() {
+        types.allow_unknown_types();
+    }
     for index in context.parse_budget.until_exceeded(ordered.order) {
         let (name, entry) = entries[index];
         let errors_before = context.report.error_count();
@@ -131,17 +135,16 @@ fn read(
         return Some(own);
     };
     let parent_name = parent.as_str().unwrap_or_default();
-    if let Some(inherited) = types.get(parent_name) {
-        return Some(inherit(inherited, own, types));
+    if context.has_entry("data_types", parent_name)
+        || context.assume_from_plugin(Definition::DataType, parent_name, parent.position)
+    {
+        return Some(inherit(types.get(parent_name)?, own, types));
     }
-    if !context.has_entry("data_types", parent_name) {
-        let message = format!(
-            "Missing definition for data type '{parent_name}' which is declared as derived by data type '{name}'"
-        );
-        let error = BlueprintError::logic(103, message, format!("{path}.derived_from"));
-        let known: Vec<&str> = context.names("data_types").collect();
-        context.fail_unknown_name(error, parent.position, parent_name, known);
-    }
+    let message =
+        format!("Missing definition for data type '{parent_name}' which is declared as derived by data type '{name}'");
+    let error = BlueprintError::logic(103, message, format!("{path}.derived_from"));
+    let known: Vec<&str> = context.names("data_types").collect();
+    context.fail_unknown_name(error, parent.position, parent_name, known);
     None
 }
 

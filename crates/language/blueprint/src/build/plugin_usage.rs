@@ -11,6 +11,7 @@ use super::resolve::Plugins;
 use super::template_relationships::NodeIndex;
 use super::types::entry_position;
 use crate::BlueprintError;
+use crate::missing_plugins::Definition;
 use crate::plan::{Node, Operations, Plugin, PluginList};
 
 const CENTRAL: &str = "central_deployment_agent";
@@ -135,6 +136,11 @@ pub(super) fn set_plugins(
 }
 
 fn report_missing_host(context: &mut Context<'_>, node: &str, plugin: &str) {
+    // The types of a missing plugin may be hosts, or may place the node in one.
+    let missing = &context.report.missing_plugins;
+    if missing.has_assumed(Definition::NodeType) || missing.has_assumed(Definition::RelationshipType) {
+        return;
+    }
     let message = format!(
         "node '{node}' has no relationship which makes it contained within a host and it has a plugin '{plugin}' with \
          '{HOST_AGENT}' as an executor. These types of plugins must be installed on a host"

@@ -9,6 +9,7 @@ use super::properties::{SchemaKind, SchemaReader, to_map};
 use super::scalable;
 use super::templates::complete_properties;
 use crate::document::Named;
+use crate::missing_plugins::Definition;
 use crate::schema::{Properties, Property};
 use crate::{BlueprintError, ErrorClass, Map, Value};
 
@@ -213,13 +214,14 @@ impl GroupPolicyReader<'_> {
             return context.empty.clone();
         };
         let type_name = type_node.as_str().unwrap_or_default();
-        let known = if section == TYPES {
-            &self.policy_types.types
+        let (known, definition) = if section == TYPES {
+            (&self.policy_types.types, Definition::PolicyType)
         } else {
-            &self.policy_types.triggers
+            (&self.policy_types.triggers, Definition::PolicyTrigger)
         };
         let Some((_, schema)) = known.get(type_name) else {
-            if !context.has_entry(section, type_name) {
+            let is_assumed = context.assume_from_plugin(definition, type_name, type_node.position);
+            if !is_assumed && !context.has_entry(section, type_name) {
                 let kind = if section == TYPES {
                     "policy type"
                 } else {

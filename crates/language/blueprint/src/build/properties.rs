@@ -4,6 +4,7 @@ use conclave_yaml::{Node, SharedStr, SourcePosition};
 
 use super::context::Context;
 use crate::constraint::{ExtraKeys, validate_definition};
+use crate::missing_plugins::Definition;
 use crate::primitive::{ID_TYPES_1_4, ID_TYPES_1_5, is_primitive, primitive_types};
 use crate::schema::{Completion, DataTypes, DefaultValidity, Properties, Property};
 use crate::{BlueprintError, ErrorClass, Map, Value};
@@ -108,14 +109,12 @@ impl SchemaReader<'_> {
                 .check_version(&format!("type '{name}'"), since, path, position)
                 .then_some(());
         }
-        if self.types.get(name).is_some() {
-            return Some(());
+        if context.has_entry("data_types", name) || context.assume_from_plugin(Definition::DataType, name, position) {
+            return self.types.get(name).map(|_| ());
         }
-        if !context.has_entry("data_types", name) {
-            let known = context.type_names();
-            let error = BlueprintError::logic(103, format!("Illegal type name '{name}'"), path);
-            context.fail_unknown_name(error, position, name, known);
-        }
+        let known = context.type_names();
+        let error = BlueprintError::logic(103, format!("Illegal type name '{name}'"), path);
+        context.fail_unknown_name(error, position, name, known);
         None
     }
 

@@ -9,9 +9,12 @@ use super::data_types::DataTypes;
 use super::interfaces::{self, Interfaces};
 use super::properties::to_map;
 use super::resolve::{Plugins, Subject, report_resolve_error};
-use super::types::{hierarchy, is_empty_type, ordered_types, parent_of, read_interfaces, read_properties};
+use super::types::{
+    assumed_parent, hierarchy, is_empty_type, ordered_types, parent_of, read_interfaces, read_properties,
+};
 use crate::document::Named;
-use crate::schema::Properties;
+use crate::missing_plugins::Definition;
+use crate::schema::{Properties, unknown_properties};
 use crate::{Map, Value};
 
 const SECTION: &str = "relationships";
@@ -24,6 +27,20 @@ pub(super) struct RelationshipType {
     pub(super) source_interfaces: Interfaces,
     pub(super) target_interfaces: Interfaces,
     parent: Value,
+}
+
+impl RelationshipType {
+    /// Returns the stand-in for a type that a missing plugin is assumed to define.
+    pub(super) fn unknown(name: &SharedStr) -> Arc<Self> {
+        Arc::new(Self {
+            name: name.clone(),
+            hierarchy: hierarchy(None, name),
+            properties: unknown_properties(),
+            source_interfaces: Interfaces::default(),
+            target_interfaces: Interfaces::default(),
+            parent: Value::Null,
+        })
+    }
 }
 
 /// The valid relationship types by name.
@@ -85,6 +102,9 @@ pub(super) fn build_types(
             continue;
         }
         let node = &entry.value;
+        if let Some(parent) = assumed_parent(context, Definition::RelationshipType, node) {
+            result.types.insert(parent.clone(), RelationshipType::unknown(parent));
+        }
         let Ok(parent) = parent_of(context, SECTION, "relationship", name, node, &result.types) else {
             continue;
         };

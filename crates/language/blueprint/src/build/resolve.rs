@@ -12,6 +12,7 @@ use super::interfaces::RawOperation;
 use crate::builtin_types::TYPES;
 use crate::diagnostic::closest_name;
 use crate::document::Named;
+use crate::missing_plugins::Definition;
 use crate::namespace::{DELIMITER, unprefixed};
 use crate::plan::{Operation, Plugin};
 use crate::resolver::Resolver;
@@ -23,6 +24,8 @@ const EXECUTORS: [&str; 2] = ["central_deployment_agent", "host_agent"];
 const SCRIPT_PLUGIN_SUFFIX: &str = "script";
 const SCRIPT_PATH: &str = "script_path";
 const SCRIPT_SOURCE: &str = "script_source";
+/// An implementation that ends in one of these names a file, and not a function of a missing plugin.
+const SCRIPT_EXTENSIONS: [&str; 8] = ["sh", "bash", "py", "ps1", "bat", "cmd", "rb", "pl"];
 
 /// The plugins of a blueprint, and a cache of resolved implementations.
 pub(super) struct Plugins<'a> {
@@ -33,6 +36,8 @@ pub(super) struct Plugins<'a> {
     main: &'a str,
     /// Namespaces of imported blueprints. Their scripts were already checked as part of those blueprints.
     remote_namespaces: Map,
+    /// Whether an imported plugin is not available, so that an unknown plugin name is no error.
+    pub(super) is_incomplete: bool,
     cache: RefCell<HashMap<SharedStr, Resolution>>,
 }
 
@@ -86,6 +91,7 @@ impl<'a> Plugins<'a> {
             resolver,
             main,
             remote_namespaces: context.map_value("namespaces_mapping"),
+            is_incomplete: !context.report.missing_plugins.is_empty(),
             cache: RefCell::default(),
         }
     }
@@ -192,6 +198,8 @@ impl<'a> Plugins<'a> {
                 let namespace = text.split_once(DELIMITER).map(|(namespace, _)| namespace);
                 if namespace.is_some_and(|namespace| self.remote_namespaces.contains_key(namespace)) {
                     Resolution::Script(SCRIPT_PATH)
+                } else if self.is_incomplete {
+                    assume_function(text)
                 } else {
                     Resolution::Unknown
                 }
@@ -247,6 +255,19 @@ impl<'a> Plugins<'a> {
             timeout_recoverable: raw.timeout_recoverable.clone(),
             inputs_types: (!types.is_empty()).then_some(types),
         })
+    }
+}
+
+/// Resolves an implementation to a function of a missing plugin, unless it looks like the path of a script.
+fn assume_function(text: &str) -> Resolution {
+    let last_part = text.rsplit('.').next().unwrap_or_default();
+    let is_path = text.contains('/') || SCRIPT_EXTENSIONS.contains(&last_part);
+    match text.split_once('.') {
+        Some((plugin, function)) if !is_path => Resolution::Function {
+            plugin: plugin.into(),
+            function: function.into(),
+        },
+        _ => Resolution::Unknown,
     }
 }
 
@@ -322,7 +343,8 @@ fn check_properties(context: &mut Context<'_>, node: &conclave_yaml::Node, path:
         let Some(type_name) = type_node.as_str().filter(|name| !name.is_empty()) else {
             continue;
         };
-        if !is_primitive(type_name) && !context.has_entry("data_types", type_name) {
+        let is_known = is_primitive(type_name) || context.has_entry("data_types", type_name);
+        if !is_known && !context.assume_from_plugin(Definition::DataType, type_name, type_node.position) {
             let path = format!("{path}.properties.{}.type", key.key_string());
             let known = context.type_names();
             let error = BlueprintError::logic(103, format!("Illegal type name '{type_name}'"), path);

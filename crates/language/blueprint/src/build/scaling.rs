@@ -12,6 +12,7 @@ use super::template_relationships::NodeIndex;
 use super::topological_sort::topological_sort;
 use super::types::entry_position;
 use crate::document::Named;
+use crate::missing_plugins::Definition;
 use crate::plan::Node;
 use crate::{BlueprintError, Map, Value};
 
@@ -29,8 +30,8 @@ pub(super) fn build(context: &mut Context<'_>, policies: &Map, groups: &Map, nod
     let Some(parents) = parents(context, &scaling) else {
         return Map::new();
     };
-    if !context.report.is_clean() {
-        // Containment is only reliable if all nodes were built without errors.
+    if !context.report.is_clean() || context.report.missing_plugins.has_assumed(Definition::RelationshipType) {
+        // Containment is only reliable if all nodes were built without errors, and all relationship types are known.
         return Map::new();
     }
     let targets = NodeIndex::new(nodes);

@@ -11,6 +11,7 @@ use super::relationships::{RelationshipType, RelationshipTypes};
 use super::resolve::Plugins;
 use super::templates::{TemplatePath, complete_properties, read_interfaces};
 use super::type_operations::{OperationResolver, TypeOperations};
+use crate::missing_plugins::Definition;
 use crate::plan::{Node, Relationship};
 use crate::schema::Completion;
 use crate::{BlueprintError, Map, Value};
@@ -194,7 +195,9 @@ impl<'t> RelationshipReader<'t> {
         if self.types.contains_key(type_name) {
             return Some(());
         }
-        let Some(relationship_type) = self.known.get(type_name) else {
+        let is_assumed = context.assume_from_plugin(Definition::RelationshipType, type_name, position);
+        let assumed = is_assumed.then(|| RelationshipType::unknown(type_name));
+        let Some(relationship_type) = self.known.get(type_name).or(assumed.as_ref()) else {
             if !context.has_entry("relationships", type_name) {
                 let message = format!(
                     "A relationship instance under node '{name}' declares an undefined relationship type '{type_name}'"

@@ -17,6 +17,7 @@ use super::type_operations::{OperationResolver, TypeOperations};
 use super::types::{NodeType, NodeTypes};
 use super::{plugin_usage, scalable};
 use crate::document::{Entry, Named};
+use crate::missing_plugins::Definition;
 use crate::plan::{Capabilities, Node, Scalable};
 use crate::schema::{Completion, Properties};
 use crate::{BlueprintError, ErrorClass, Map, Value};
@@ -166,7 +167,9 @@ impl TemplateReader<'_> {
         if self.types.contains_key(type_name) {
             return Some(());
         }
-        let Some(node_type) = self.node_types.get(type_name) else {
+        let is_assumed = context.assume_from_plugin(Definition::NodeType, type_name, type_node.position);
+        let assumed = is_assumed.then(|| NodeType::unknown(type_name));
+        let Some(node_type) = self.node_types.get(type_name).or(assumed.as_ref()) else {
             if !context.has_entry("node_types", type_name) {
                 let message = format!("Could not locate node type: '{type_name}' of node '{name}'");
                 let known: Vec<&str> = context.names("node_types").collect();

@@ -73,7 +73,15 @@ impl<'p> OperationResolver<'p> {
             code: self.code,
             path,
         };
-        let (resolved, error) = if merged.implementation.is_empty() {
+        let may_come_from_plugin = self.plugins.is_incomplete && of_type.is_none();
+        let (resolved, error) = if merged.implementation.is_empty() && may_come_from_plugin {
+            // The inputs are kept, so that the function calls in them are checked.
+            let operation = crate::plan::Operation {
+                inputs: merged.inputs.clone(),
+                ..crate::plan::Operation::no_op()
+            };
+            (Arc::new(operation), None)
+        } else if merged.implementation.is_empty() {
             (self.no_op.clone(), None)
         } else {
             match self.plugins.resolve_operation(&merged, subject) {

@@ -11,7 +11,8 @@ use super::interfaces::{self, Interface, InterfaceReader, Interfaces};
 use super::properties::{SchemaKind, SchemaReader, inherit};
 use super::topological_sort::{cycle_message, topological_sort};
 use crate::document::{Entry, Named};
-use crate::schema::Properties;
+use crate::missing_plugins::Definition;
+use crate::schema::{Properties, unknown_properties};
 use crate::{BlueprintError, ErrorClass};
 
 /// A type is a host type if its name, or the name of an ancestor, contains this string.
@@ -25,6 +26,20 @@ pub(super) struct NodeType {
     runtime_properties: Arc<Properties>,
     pub(super) interfaces: Interfaces,
     pub(super) is_host: bool,
+}
+
+impl NodeType {
+    /// Returns the stand-in for a type that a missing plugin is assumed to define.
+    pub(super) fn unknown(name: &SharedStr) -> Arc<Self> {
+        Arc::new(Self {
+            name: name.clone(),
+            hierarchy: hierarchy(None, name),
+            properties: unknown_properties(),
+            runtime_properties: unknown_properties(),
+            interfaces: Interfaces::default(),
+            is_host: false,
+        })
+    }
 }
 
 /// The valid node types by name.
@@ -99,6 +114,19 @@ pub(super) fn parent_of<'t, T>(
     Err(())
 }
 
+/// Returns the name of a type's parent, if a missing plugin is assumed to define it.
+pub(super) fn assumed_parent<'n>(
+    context: &mut Context<'_>,
+    definition: Definition,
+    node: &'n Node,
+) -> Option<&'n SharedStr> {
+    let parent = node.get("derived_from")?;
+    let name = parent.as_shared_str()?;
+    context
+        .assume_from_plugin(definition, name, parent.position)
+        .then_some(name)
+}
+
 /// Returns the type names from the root type to this type.
 pub(super) fn hierarchy(parent: Option<&Arc<Vec<SharedStr>>>, name: &SharedStr) -> Arc<Vec<SharedStr>> {
     let mut hierarchy = parent.map_or_else(Vec::new, |parent| (**parent).clone());
@@ -165,6 +193,9 @@ pub(super) fn build_node_types(context: &mut Context<'_>, data_types: &DataTypes
     for (name, entry) in ordered_types(context, SECTION) {
         if is_empty_type(context, SECTION, name, entry) {
             continue;
+        }
+        if let Some(parent) = assumed_parent(context, Definition::NodeType, &entry.value) {
+            types.insert(parent.clone(), NodeType::unknown(parent));
         }
         let Ok(parent) = parent_of(context, SECTION, "type", name, &entry.value, &types) else {
             continue;

@@ -2,6 +2,7 @@
 //! inputs, evaluates functions as far as possible, and expands templates into instances.
 
 mod constraints;
+mod decimals;
 mod dependencies;
 mod evaluation;
 mod given_inputs;
@@ -14,6 +15,7 @@ use crate::topology::{ExistingInstance, Graph, IdSource, Instance, TargetChoice,
 use crate::{BlueprintError, Map, MemoryBudget, Plan, Text, Value};
 
 pub use constraints::{EntitySearch, check_value};
+pub use decimals::{reject_decimal_inputs, reject_decimals};
 pub use dependencies::Dependency;
 pub use evaluation::{PlanSettings, evaluate_settings};
 pub use given_inputs::infer_given_inputs;

@@ -280,7 +280,7 @@ impl Loader<'_> {
                 check_types_namespace(files[*known].is_types, namespace.as_deref(), parent)?;
                 return Ok(None);
             }
-            let read = self.read_target(&entry.target, &location, namespace.as_deref(), minor, mapping);
+            let read = self.read_target(entry, &location, namespace.as_deref(), minor, mapping);
             let (document, plugin_location) = match read {
                 Ok(found) => found,
                 Err(Some(error)) if error.code == Some(13) => {
@@ -330,16 +330,22 @@ impl Loader<'_> {
 
     fn read_target(
         &mut self,
-        target: &ImportTarget,
+        entry: &ImportEntry,
         location: &str,
         namespace: Option<&str>,
         minor: u32,
         mapping: &mut IndexMap<String, String>,
     ) -> Result<(Document, String), Option<BlueprintError>> {
-        let document = match target {
+        let document = match &entry.target {
             ImportTarget::Blueprint(id) => self.read_blueprint(id, location, namespace, mapping)?,
             ImportTarget::Plugin(spec) => {
-                let (plugin, file) = plugin_import::find(spec, self.resolver, minor).map_err(Some)?;
+                let Some((plugin, file)) = plugin_import::find(spec, self.resolver, minor).map_err(Some)? else {
+                    if !self.report.missing_plugins.is_allowed() {
+                        return Err(Some(plugin_import::not_found(spec)));
+                    }
+                    self.report.missing_plugins.add_import(spec, entry.position);
+                    return Err(None);
+                };
                 let mut document = self.read_file(&file)?;
                 if let Some(record) = &plugin.metadata {
                     plugin_import::apply_metadata(&mut document, record, namespace);

@@ -56,11 +56,16 @@ fn specifiers(text: &str, spec: &str) -> Result<Vec<Specifier>, BlueprintError> 
     text.split(',').map(one).collect()
 }
 
-/// Returns the uploaded plugin that matches an import, and the location of its YAML file for the DSL version.
+/// Returns the uploaded plugin that matches an import, and the location of its YAML file for the DSL version. Returns
+/// `None` if no plugin satisfies the import.
 ///
 /// # Errors
-/// If the import cannot be parsed or no plugin satisfies it.
-pub(super) fn find(spec: &str, resolver: &dyn Resolver, minor: u32) -> Result<(StoredPlugin, String), BlueprintError> {
+/// If the import cannot be parsed, or the plugin has no file for the DSL version.
+pub(super) fn find(
+    spec: &str,
+    resolver: &dyn Resolver,
+    minor: u32,
+) -> Result<Option<(StoredPlugin, String)>, BlueprintError> {
     let mut required = parse(spec)?;
     let rule = resolver.plugin_rule(required.package);
     if let Some(mapping) = &rule.mapping {
@@ -88,15 +93,10 @@ pub(super) fn find(spec: &str, resolver: &dyn Resolver, minor: u32) -> Result<(S
         if required.package == DIAMOND_PACKAGE
             && let Some(file) = resolver.locate(Import::Resource(DIAMOND_FILE))
         {
-            return Ok((StoredPlugin::default(), file));
+            return Ok(Some((StoredPlugin::default(), file)));
         }
         resolver.plugin_is_missing(required.package, &|version| accepts_all(&required.specifiers, version));
-        let message = format!(
-            "Plugin {spec} not found: no uploaded plugin matches this name and these constraints. Get its wagon and \
-             plugin.yaml from the plugin's releases, or build the wagon with `wagon create`, and run \
-             `cfy plugins upload WAGON -y plugin.yaml`"
-        );
-        return Err(invalid(message));
+        return Ok(None);
     };
     let Some(file) = file_for(&plugin.files, minor) else {
         return Err(invalid(format!(
@@ -104,7 +104,15 @@ pub(super) fn find(spec: &str, resolver: &dyn Resolver, minor: u32) -> Result<(S
         )));
     };
     let file = file.to_owned();
-    Ok((plugin, file))
+    Ok(Some((plugin, file)))
+}
+
+pub(super) fn not_found(spec: &str) -> BlueprintError {
+    invalid(format!(
+        "Plugin {spec} not found: no uploaded plugin matches this name and these constraints. Get its wagon and \
+         plugin.yaml from the plugin's releases, or build the wagon with `wagon create`, and run \
+         `cfy plugins upload WAGON -y plugin.yaml`"
+    ))
 }
 
 /// Returns the file for the DSL version, or otherwise the first file that has no version in its name.

@@ -177,6 +177,11 @@ impl<'p> PlanEvaluator<'p> {
         path: &[Value],
         site: &CallSite<'_, PlanContext>,
     ) -> Result<(), BlueprintError> {
+        let (index, _) = self.resolve(node, site)?;
+        let properties = self.properties.get(index);
+        if properties.is_some_and(|properties| property::leads_into_unknown_type(properties, path)) {
+            return Ok(());
+        }
         self.property(node, path, site).map(|_| ())
     }
 }

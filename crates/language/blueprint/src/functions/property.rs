@@ -3,6 +3,7 @@
 use super::call::{FunctionName, call, is_call};
 use super::python;
 use super::value_path::{LookupError, ValuePath, get_child};
+use crate::schema::ANY_PROPERTY;
 use crate::{BlueprintError, ErrorClass, Map, Value};
 
 /// Looks up `path` in `properties`. Each value along the path is passed to `evaluate`, which returns a replacement if
@@ -27,6 +28,22 @@ pub(crate) fn lookup(
         current = evaluate(&next)?.unwrap_or(next);
     }
     Ok(Ok(current))
+}
+
+/// Returns whether a path passes through a value whose type comes from a missing plugin, and may add defaults to it.
+pub(crate) fn leads_into_unknown_type(properties: &Map, path: &[Value]) -> bool {
+    let mut current = properties;
+    for key in path {
+        if current.contains_key(ANY_PROPERTY) {
+            return true;
+        }
+        let child = key.as_str().and_then(|key| current.get(key));
+        let Some(child) = child.and_then(Value::as_map) else {
+            return false;
+        };
+        current = child;
+    }
+    false
 }
 
 /// Returns a node's property with `owner` in place of `SELF`, so that it keeps its meaning where another node reads it.

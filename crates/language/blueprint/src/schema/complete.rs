@@ -2,7 +2,7 @@
 
 use crate::functions::is_call;
 use crate::primitive::is_primitive;
-use crate::schema::{DataTypes, Properties, Property, matches_primitive_type};
+use crate::schema::{ANY_PROPERTY, DataTypes, Properties, Property, matches_primitive_type};
 use crate::{BlueprintError, Map, Text, Value};
 
 /// Maximum number of errors that are collected.
@@ -142,14 +142,18 @@ impl<'t> Completion<'t> {
 
     /// Completes property values with their defaults.
     pub(crate) fn properties(&mut self, provided: &Map, schema: &Properties, derived: Option<&Map>) -> Map {
-        for name in provided.keys().filter(|name| !schema.contains_key(&***name)) {
+        let mut result = Map::with_capacity(schema.len());
+        for (name, value) in provided.iter().filter(|(name, _)| !schema.contains_key(&***name)) {
+            if schema.contains_key(ANY_PROPERTY) {
+                result.insert(name.clone(), value.clone());
+                continue;
+            }
             self.path.push(name.clone());
             self.fail(PropertyErrorKind::Undefined(schema.keys().cloned().collect()));
             self.path.pop();
         }
         let derived_value = |name: &str| derived.and_then(|derived| derived.get(name));
         let is_external = self.is_external(provided, schema, derived);
-        let mut result = Map::with_capacity(schema.len());
         for (name, property) in schema {
             let own = provided.get(&**name);
             let inherited = derived_value(name);

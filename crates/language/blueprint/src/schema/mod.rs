@@ -46,13 +46,29 @@ pub(crate) struct DefaultValidity {
 /// Properties by name.
 pub(crate) type Properties = Named<Property>;
 
+/// The property that marks a type which comes from a missing plugin, and so may have any other property. Derived types
+/// inherit the mark, and completed values contain it. Only `validate_offline` creates it, and returns no plan.
+pub(crate) const ANY_PROPERTY: &str = "\0any";
+
+/// Returns the properties of a type that a missing plugin is assumed to define.
+pub(crate) fn unknown_properties() -> Arc<Properties> {
+    let mark = Property::from_plan(Map::from_iter([("default", Value::Null)]));
+    Arc::new(Properties::from_iter([(ANY_PROPERTY.into(), mark)]))
+}
+
 /// Data types by name.
 #[derive(Debug, Clone, Default)]
 pub struct DataTypes {
     types: HashMap<Text, Arc<Properties>, BuildHasherDefault<rustc_hash::FxHasher>>,
+    /// The properties of every other type, if a missing plugin may define it.
+    fallback: Option<Arc<Properties>>,
 }
 
 impl DataTypes {
+    pub(crate) fn allow_unknown_types(&mut self) {
+        self.fallback = Some(unknown_properties());
+    }
+
     /// Reads the `data_types` section of a plan.
     pub fn new(section: &Map) -> Self {
         let mut types = Self::default();
@@ -73,7 +89,7 @@ impl DataTypes {
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&Arc<Properties>> {
-        self.types.get(name)
+        self.types.get(name).or(self.fallback.as_ref())
     }
 }
 

@@ -7,3 +7,4 @@ mod expansion;
 mod hello_world;
 mod merging;
 mod support;
+mod validation;

@@ -83,7 +83,7 @@ async fn upload(
     session.blueprint_check_id(&id).await?;
     let (dir, options) = receive_upload(&state, request, options.0).await?;
     let is_async = options.async_upload;
-    let blueprint = session
+    let (blueprint, _) = session
         .blueprint_upload(&id, options, &dir.path().join(ARCHIVE))
         .await?;
     let execution = match &blueprint.upload_execution {

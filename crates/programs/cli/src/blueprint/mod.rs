@@ -1,16 +1,19 @@
 //! `conclave blueprint`: validates, plans and draws blueprints without a manager.
 
+mod rendering;
+mod validate;
+
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use conclave_blueprint::deployment::{DeploymentRequest, ManagerLookup, deployment_plan};
+use conclave_blueprint::deployment::{DeploymentRequest, ManagerLookup, deployment_plan, reject_decimal_inputs};
 use conclave_blueprint::topology::IdSource;
-use conclave_blueprint::{BlueprintError, Diagnostic, Diagnostics, DirectoryResolver, Plan, parse, validate};
+use conclave_blueprint::{BlueprintError, Diagnostic, Diagnostics, DirectoryResolver, ErrorClass, Plan, parse};
 use rand::Rng;
 use serde_json::json;
-use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
+use self::rendering::{display_path, print_errors};
 use crate::inputs;
 use crate::out::print_line;
 
@@ -26,8 +29,9 @@ pub(crate) enum BlueprintCommand {
         /// inline YAML or JSON.
         #[arg(long, short)]
         inputs: Vec<String>,
-        /// A directory to search for imports. Its optional resolver.json maps URLs to directories.
-        #[arg(long = "resolve", value_name = "DIR")]
+        /// A plugin's YAML file, or a directory to search for imports, whose optional resolver.json maps URLs to
+        /// directories.
+        #[arg(long = "resolve", value_name = "PATH")]
         resolve: Vec<PathBuf>,
         /// Print the deployment plan, with inputs applied, functions evaluated and instances created.
         #[arg(long)]
@@ -42,19 +46,30 @@ pub(crate) enum BlueprintCommand {
         /// Write the drawing to this file [default: standard output].
         #[arg(long, short)]
         output: Option<PathBuf>,
-        /// A directory to search for imports. Its optional resolver.json maps URLs to directories.
-        #[arg(long = "resolve", value_name = "DIR")]
+        /// A plugin's YAML file, or a directory to search for imports, whose optional resolver.json maps URLs to
+        /// directories.
+        #[arg(long = "resolve", value_name = "PATH")]
         resolve: Vec<PathBuf>,
     },
-    /// Validate blueprints, and report all errors with their locations.
-    #[command(after_help = "Example:\n  conclave blueprint validate app.yaml")]
+    /// Validate blueprints, and report all errors and likely mistakes with their locations.
+    ///
+    /// The uses of an imported plugin are checked only if --resolve supplies its YAML file. The exit status is 1 if a
+    /// blueprint is invalid.
+    #[command(after_help = "Example:\n  conclave blueprint validate app.yaml --resolve plugin.yaml --json")]
     Validate {
         /// The blueprints' main files.
-        #[arg(required = true)]
+        #[arg(required = true, value_parser = main_file)]
         files: Vec<PathBuf>,
-        /// A directory to search for imports. Its optional resolver.json maps URLs to directories.
-        #[arg(long = "resolve", value_name = "DIR")]
+        /// A plugin's YAML file, or a directory to search for imports, whose optional resolver.json maps URLs to
+        /// directories.
+        #[arg(long = "resolve", value_name = "PATH")]
         resolve: Vec<PathBuf>,
+        /// Exit with 1 if there are warnings too.
+        #[arg(long)]
+        fail_on_warnings: bool,
+        /// Output JSON.
+        #[arg(long)]
+        json: bool,
     },
 }
 
@@ -68,23 +83,17 @@ pub(crate) fn run(command: &BlueprintCommand) -> ExitCode {
         } => plan(file, inputs, resolve, *deployment),
         BlueprintCommand::Show { file, output, resolve } => match parse_blueprint(file, resolve) {
             Ok(plan) => draw(&plan, output.as_deref()),
-            Err(diagnostics) => print_errors(file, diagnostics),
-        },
-        BlueprintCommand::Validate { files, resolve } => {
-            let mut code = ExitCode::SUCCESS;
-            for file in files {
-                let (name, resolver) = resolver(file, resolve);
-                let validation = validate(&name, &resolver);
-                for warning in &validation.warnings {
-                    eprintln!("{}", render_diagnostic(file, "warning", warning));
-                }
-                match validation.plan {
-                    Ok(_) => print_line(format_args!("{}: valid", file.display())),
-                    Err(diagnostics) => code = print_errors(file, diagnostics),
-                }
+            Err(diagnostics) => {
+                print_errors(file, diagnostics.0);
+                ExitCode::FAILURE
             }
-            code
-        }
+        },
+        BlueprintCommand::Validate {
+            files,
+            resolve,
+            fail_on_warnings,
+            json,
+        } => validate::run(files, resolve, *fail_on_warnings, *json),
     }
 }
 
@@ -131,7 +140,9 @@ fn plan(file: &Path, input_args: &[String], resolve: &[PathBuf], deployment: boo
         auto_correct: true,
         ..DeploymentRequest::default()
     };
-    match deployment_plan(&plan, &request, &NoManager, &mut RandomSuffix) {
+    let planned = reject_decimal_inputs(&plan, &request.inputs)
+        .and_then(|()| deployment_plan(&plan, &request, &NoManager, &mut RandomSuffix));
+    match planned {
         Ok(planned) => {
             print_line(if deployment { planned.to_json() } else { plan.to_json() });
             ExitCode::SUCCESS
@@ -195,12 +206,30 @@ fn main_file(argument: &str) -> Result<PathBuf, std::convert::Infallible> {
 }
 
 fn parse_blueprint(file: &Path, resolve: &[PathBuf]) -> Result<Plan, Diagnostics> {
-    let (name, resolver) = resolver(file, resolve);
-    parse(&name, &resolver)
+    let (name, resolver) = resolver(file, resolve)?;
+    let mut parsed = parse(&name, &resolver);
+    if let Err(errors) = &mut parsed {
+        advise_resolve(&mut errors.0);
+    }
+    parsed
+}
+
+/// Replaces the advice for a manager in the errors about imports that only `--resolve` can supply here.
+fn advise_resolve(errors: &mut [Diagnostic]) {
+    for error in errors {
+        if error.class != ErrorClass::InvalidBlueprintImport {
+            continue;
+        }
+        if let Some((plugin, _)) = error.message.split_once(" not found: ") {
+            error.message = format!("{plugin} not found: pass its YAML file with `--resolve plugin.yaml`");
+        } else if error.message.ends_with("was not found") {
+            error.message += ": put it into DIR/blueprints/ID/, and pass `--resolve DIR`";
+        }
+    }
 }
 
 /// Returns the name of the main file and a resolver for its imports.
-fn resolver(file: &Path, resolve: &[PathBuf]) -> (String, DirectoryResolver) {
+fn resolver(file: &Path, resolve: &[PathBuf]) -> Result<(String, DirectoryResolver), Diagnostics> {
     let dir = file
         .parent()
         .filter(|dir| !dir.as_os_str().is_empty())
@@ -209,104 +238,36 @@ fn resolver(file: &Path, resolve: &[PathBuf]) -> (String, DirectoryResolver) {
         .file_name()
         .map(|name| name.to_string_lossy().into_owned())
         .unwrap_or_default();
-    let resolver = resolve.iter().fold(DirectoryResolver::new(dir), |resolver, dir| {
-        resolver.with_resources(dir)
-    });
-    (name, resolver)
+    let mut resolver = DirectoryResolver::new(dir);
+    for path in resolve {
+        resolver = if path.is_dir() {
+            resolver.with_resources(path)
+        } else {
+            let added = resolver.with_plugin_file(path);
+            added.map_err(|reason| unusable_path_error(path, &reason))?
+        };
+    }
+    Ok((name, resolver))
 }
 
-/// Returns the path of a diagnostic's file in a form that can be opened from the working directory.
-fn display_path(main: &Path, diagnostic: &Diagnostic) -> String {
-    let beside = main.parent().unwrap_or(Path::new("")).join(&diagnostic.file);
-    if diagnostic.file.is_empty() {
-        main.display().to_string()
-    } else if beside.exists() {
-        beside.display().to_string()
-    } else {
-        diagnostic.file.clone()
-    }
-}
-
-/// Prints all errors in source order.
-fn print_errors(main: &Path, diagnostics: Diagnostics) -> ExitCode {
-    let mut errors = diagnostics.0;
-    errors.sort_by(|a, b| (&a.file, a.line, a.column).cmp(&(&b.file, b.line, b.column)));
-    for diagnostic in &errors {
-        eprintln!("{}", render_diagnostic(main, "error", diagnostic));
-    }
-    let count = errors.len();
-    eprintln!(
-        "{}: {count} {}",
-        main.display(),
-        if count == 1 { "error" } else { "errors" }
-    );
-    ExitCode::FAILURE
-}
-
-/// Formats a diagnostic with its source line, as a compiler does.
-fn render_diagnostic(main: &Path, kind: &str, diagnostic: &Diagnostic) -> String {
-    let mut text = format!("{kind}: {}\n", diagnostic.message);
-    let margin = diagnostic.line.to_string().len();
-    let file = display_path(main, diagnostic);
-    if diagnostic.line == 0 {
-        text += &format!("{:margin$}--> {file}\n", "");
-    } else {
-        text += &format!("{:margin$}--> {file}:{}:{}\n", "", diagnostic.line, diagnostic.column);
-        text += &format!("{:margin$} |\n{} | {}\n", "", diagnostic.line, diagnostic.source_line);
-        text += &format!(
-            "{:margin$} | {}\n",
-            "",
-            underline(&diagnostic.source_line, diagnostic.column as usize)
-        );
-    }
-    if !diagnostic.path.is_empty() {
-        text += &format!("{:margin$} = path: {}\n", "", diagnostic.path);
-    }
-    if let Some(name) = &diagnostic.suggestion {
-        text += &format!("{:margin$} = help: did you mean '{name}'?\n", "");
-    }
-    text
-}
-
-/// Returns a line of carets that underlines the word starting at `column`.
-fn underline(line: &str, column: usize) -> String {
-    let start = line
-        .char_indices()
-        .nth(column.saturating_sub(1))
-        .map_or(line.len(), |(at, _)| at);
-    let (before, rest) = line.split_at(start);
-    let indent: String = before
-        .chars()
-        .map(|c| {
-            if c == '\t' {
-                "\t".to_owned()
-            } else {
-                " ".repeat(c.width().unwrap_or(0))
-            }
-        })
-        .collect();
-    let word = match rest.chars().next().filter(|quote| "'\"".contains(*quote)) {
-        Some(quote) => rest[1..].find(quote).map_or(rest, |end| &rest[..end + 2]),
-        None => {
-            let end = rest.find([' ', ',', ']', '}', '#']).unwrap_or(rest.len());
-            rest[..end].trim_end_matches(':')
-        }
-    };
-    indent + &"^".repeat(word.width().max(1))
+fn unusable_path_error(path: &Path, reason: &str) -> Diagnostics {
+    Diagnostics(vec![Diagnostic {
+        class: ErrorClass::InvalidBlueprintImport,
+        code: None,
+        message: format!("failed to read --resolve {}: {reason}", path.display()),
+        file: String::new(),
+        line: 0,
+        column: 0,
+        path: String::new(),
+        source_line: String::new(),
+        suggestion: None,
+    }])
 }
 
 #[cfg(test)]
 mod tests {
+    use super::rendering::render_diagnostic;
     use super::*;
-
-    #[test]
-    fn underline_aligns_with_tabs_and_wide_characters() {
-        assert_eq!(underline("  a: {type: x, b: y}", 6), "     ^^^^^");
-        assert_eq!(underline("  a: {type: x, b: y}", 7), "      ^^^^");
-        assert_eq!(underline("\tähre: 'a b' # c", 8), "\t      ^^^^^");
-        assert_eq!(underline("土: {土: x}", 5), "     ^^");
-        assert_eq!(underline("", 1), "^");
-    }
 
     #[test]
     fn a_plan_converts_text_inputs_in_every_form() {
