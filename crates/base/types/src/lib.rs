@@ -26,7 +26,7 @@ pub use execution::{ExecutionStatus, UnknownExecutionStatus};
 pub use feature::{CLUSTER_VERSION, Feature, PREVIOUS_CLUSTER_VERSION};
 pub use ids::{ExecutionId, GraphId, OperationId};
 pub use install_token::InstallToken;
-pub use label::ALLOW_REINSTALL_LABEL;
+pub use label::{ALLOW_REINSTALL_LABEL, APPROVAL_LABEL, UPDATE_BATCH_LABEL};
 pub use operation::{OperationState, UnknownOperationState};
 pub use plugin::{Package, Wagon};
 pub use secret_url::{SecretUrl, mask_url_credentials};

@@ -5,7 +5,7 @@ use conclave_runtime::compute;
 use conclave_store::{
     InstanceChange, InstanceCheckResult, JsonText, Masked, NewGraph, Progress, StoreError, StoredOperation, Transition,
 };
-use conclave_types::{ALLOW_REINSTALL_LABEL, ExecutionStatus, GraphId, OperationState};
+use conclave_types::{ALLOW_REINSTALL_LABEL, ExecutionStatus, GraphId, OperationState, UPDATE_BATCH_LABEL};
 use conclave_workflow::{Graph, Phase, Program, Step, Task, TaskKind, Topology};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
@@ -13,6 +13,7 @@ use uuid::Uuid;
 use crate::events::task_event;
 use crate::mask::DeploymentMask;
 use crate::run::{RandomIds, Run, StopReason};
+use crate::topology::stored_instances;
 
 /// A larger graph is stored in batches, before its first step.
 const MAX_DEFERRED_TASKS: usize = 500;
@@ -37,6 +38,20 @@ impl Run {
         Ok(topology)
     }
 
+    /// Loads the topology together with what an update needs to divide the instances into batches.
+    async fn topology_for_update(&self) -> Result<Topology, StopReason> {
+        let (store, claim) = (self.store(), &self.claim);
+        let mut topology = self.topology_for_consent().await?;
+        topology.batch_label = self.retry(|| store.label_values(claim, UPDATE_BATCH_LABEL)).await?;
+        if topology.has_scaled_nodes() {
+            let rows = || store.deployment_rows_get(&claim.tenant, &claim.deployment);
+            let rows = self.retry(rows).await?;
+            let instances = compute(move || stored_instances(&rows)).await?;
+            topology.set_scaling_groups(instances.map_err(unreadable_deployment)?);
+        }
+        Ok(topology)
+    }
+
     /// Returns the stored graph with its failure reason, if it has failed. Plans a new graph if there is none. A
     /// small one is stored with its first step.
     pub(crate) async fn graph(
@@ -52,6 +67,7 @@ impl Run {
             return Ok((stored.id, Graph { tasks }, stored.failure));
         }
         let mut topology = match program.plans_with_consent() {
+            true if program.is_update() => Box::pin(self.topology_for_update()).await?,
             true => self.topology_for_consent().await?,
             false => self.topology().await?,
         };

@@ -394,6 +394,7 @@ impl Run {
             unknown_outcomes: engine.unknown_outcomes().clone(),
             ignored_causes: engine.ignored_causes().clone(),
             unfinished: engine.unfinished_instances(),
+            unstarted: engine.unstarted_instances(),
             difference: None,
         };
         if let Some(reason) = failure {

@@ -269,7 +269,7 @@ impl Task {
     }
 }
 
-/// The tasks of one phase of a workflow. Each task comes after its dependencies and its subgraph.
+/// The tasks of one phase of a workflow. Each task comes after its subgraph, and the dependencies have no cycle.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Graph {
     pub tasks: Vec<Task>,
@@ -366,6 +366,11 @@ impl<'g> Sequence<'g> {
             on_failure,
             last: Vec::new(),
         }
+    }
+
+    /// Continues a subgraph that already has these tasks.
+    pub(crate) fn after(self, last: Vec<OperationId>) -> Self {
+        Self { last, ..self }
     }
 
     /// Adds a stage of tasks that run concurrently, and returns their IDs.

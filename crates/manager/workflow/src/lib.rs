@@ -10,6 +10,8 @@
 //! - An operation is dispatched at most once per attempt.
 //! - The recorded steps contain everything that a resumed engine needs.
 
+mod batch_schedule;
+mod batch_size;
 mod builtin;
 mod composition;
 mod engine;
@@ -23,6 +25,7 @@ pub mod rows;
 mod stored;
 mod topology;
 
+pub use batch_size::{InvalidUpdateBatch, UpdateBatch};
 pub use builtin::{
     Action, Change, Consent, Effect, Effects, Forecast, KeptCount, Link, MissingConsent, NextAction, PendingChanges,
     Phase, PlanError, Program, RollbackResult, Scaling, UpdateDiff, WorkflowCall,

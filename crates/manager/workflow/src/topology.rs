@@ -25,6 +25,8 @@ pub struct Topology {
     pub is_uninstalled: bool,
     /// The values of the label [`conclave_types::ALLOW_REINSTALL_LABEL`]. Only the consent to a deletion needs them.
     pub disposable: BTreeSet<String>,
+    /// The values of the label [`conclave_types::UPDATE_BATCH_LABEL`]. Only the graphs of an update need them.
+    pub batch_label: BTreeSet<String>,
     /// The deployment's ID, for the commands that messages advise.
     pub deployment: String,
     /// The deployment's tenant, for those commands.
@@ -66,6 +68,7 @@ impl Topology {
             positions,
             is_uninstalled: false,
             disposable: BTreeSet::new(),
+            batch_label: BTreeSet::new(),
             deployment: String::new(),
             tenant: String::new(),
             has_dependents: false,
@@ -116,6 +119,21 @@ impl Topology {
         let groups = self.instance(instance).map(|instance| &instance.scaling_groups);
         let groups = groups.into_iter().flatten();
         groups.filter_map(|group| group.name.as_deref().zip(group.id.as_deref()))
+    }
+
+    /// Returns whether some node has more than one instance.
+    pub fn has_scaled_nodes(&self) -> bool {
+        let mut nodes = HashSet::new();
+        !self.instances.iter().all(|instance| nodes.insert(&instance.node_id))
+    }
+
+    /// Takes the scaling groups of the instances from other rows of the same instances.
+    pub fn set_scaling_groups(&mut self, rows: Vec<NodeInstance>) {
+        for row in rows {
+            if let Some(at) = self.positions.get(&row.id) {
+                self.instances[*at].scaling_groups = row.scaling_groups;
+            }
+        }
     }
 
     pub(crate) fn state_of(&self, instance: &str) -> &str {

@@ -7,7 +7,7 @@ use super::{PlanError, is_set};
 use crate::graph::{CheckResultLocation, Graph, IdSource, OnFailure, OperationTask, TaskKind};
 use crate::topology::Topology;
 
-const STATUS: &str = "cloudify.interfaces.validation.check_status";
+pub(super) const STATUS: &str = "cloudify.interfaces.validation.check_status";
 pub(super) const DRIFT: &str = "cloudify.interfaces.lifecycle.check_drift";
 const RELATIONSHIP_DRIFT: &str = "cloudify.interfaces.relationship_lifecycle.check_drift";
 
@@ -25,10 +25,7 @@ pub(super) fn status(
     };
     build_ordered_graph(order(parameters), on_failure, selected, topology, ids, |id| {
         let call = topology.operation(id, STATUS);
-        Ok(call
-            .map(|call| vec![check_task(call, id, &["status"])])
-            .into_iter()
-            .collect())
+        Ok(call.map(|call| vec![status_task(call, id)]).into_iter().collect())
     })
 }
 
@@ -66,6 +63,10 @@ pub(super) fn drift(
         let stages = [instance_check.into_iter().collect::<Vec<_>>(), relationship_checks];
         Ok(stages.into_iter().filter(|stage| !stage.is_empty()).collect())
     })
+}
+
+pub(super) fn status_task(call: OperationTask, instance: &str) -> TaskKind {
+    check_task(call, instance, &["status"])
 }
 
 fn check_task(mut call: OperationTask, instance: &str, path: &[&str]) -> TaskKind {

@@ -1,7 +1,7 @@
 //! Finds out what a workflow would do, by running its program against a copy of the topology.
 //!
 //! The forecast plans the same graphs as an execution, and only invents the results of their operations. A preview
-//! therefore cannot disagree with the workflow.
+//! therefore cannot disagree with the workflow. It runs an update as one batch, because batches change only the order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::update_selection::{CONTAINER_IS_REINSTALLED, PhasePlanner};
 use super::{Effect, Kind, NextAction, Phase, PlanError, Program, UPDATE_OPERATIONS, UpdateDiff, VERIFY, heal, update};
+use crate::batch_size::UpdateBatch;
 use crate::composition::ChildWorkflow;
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, Lifecycle, Milestone, OperationTask, TaskKind};
@@ -152,11 +153,13 @@ impl Program {
 
 impl<'p> Simulation<'p> {
     fn new(program: &'p Program, effects: &'p Effects, topology: &Topology, scenario: Scenario) -> Self {
+        let mut topology = topology.clone();
+        topology.batch_label = BTreeSet::from([UpdateBatch::ALL_AT_ONCE.to_owned()]);
         Self {
             program,
             effects,
             scenario,
-            topology: topology.clone(),
+            topology,
             completed: Vec::new(),
             changes: BTreeMap::new(),
             child_workflows: BTreeMap::new(),

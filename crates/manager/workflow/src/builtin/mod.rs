@@ -14,6 +14,8 @@ mod heal;
 mod reinstall;
 mod scale;
 mod update;
+mod update_batches;
+mod update_checks;
 mod update_pending;
 mod update_rollback;
 mod update_selection;
@@ -29,6 +31,7 @@ pub use forecast::{Action, Change, Effects, Forecast};
 pub use scale::Scaling;
 use update::UPDATE_OPERATIONS;
 pub use update::{Link, UpdateDiff};
+pub(crate) use update_checks::is_impaired;
 pub use update_pending::PendingChanges;
 pub use update_rollback::RollbackResult;
 pub use update_unapplied::KeptCount;
@@ -92,6 +95,8 @@ pub struct Phase {
     pub ignored_causes: BTreeMap<String, String>,
     /// The instances whose tasks a failed phase has not completed.
     pub unfinished: BTreeSet<String>,
+    /// The unfinished instances whose tasks the phase has not begun.
+    pub unstarted: BTreeSet<String>,
     /// The instances that the phase changed or was meant to change.
     pub instances: BTreeSet<String>,
     /// The changes of a deployment update. Set if the phase is one of the update's effects.
@@ -108,6 +113,7 @@ impl Phase {
             unknown_outcomes: BTreeSet::new(),
             ignored_causes: BTreeMap::new(),
             unfinished: BTreeSet::new(),
+            unstarted: BTreeSet::new(),
             instances: BTreeSet::new(),
             difference: None,
         }

@@ -9,11 +9,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::consent::{MissingConsent, has_resource, refusal_for_parent};
+use super::update_batches::{self, base_name};
+use super::update_checks::StatusChecks;
 use super::update_selection::{Drift, PhasePlanner, forbids_reinstall_on_failure, has_drift_check};
 use super::update_unapplied::{KeptCount, abridged};
 use super::{
     Effect, NextAction, Phase, PlanError, check, install_all, is_set, reinstall, uninstall_all, update_rollback,
 };
+use crate::batch_size::BatchLimit;
 use crate::engine::GraphOutcome;
 use crate::graph::{Graph, IdSource, OnFailure};
 use crate::lifecycle::{
@@ -28,14 +31,19 @@ pub(super) const UPDATE_OPERATIONS: [&str; 3] = [
     "cloudify.interfaces.lifecycle.update_apply",
 ];
 
+/// Records the instances that did not work before the update.
+pub(super) const UNHEALTHY_BEFORE: &str = "unhealthy-before";
 pub(super) const UNLINK: &str = "unlink-uninstall";
 pub(super) const UNINSTALL: &str = "uninstall";
 pub(super) const DRIFT: &str = "update_check_drift";
+/// Records the instances of the next batch.
+pub(super) const BATCH: &str = "batch";
 pub(super) const STATUS: &str = "check_status";
 pub(super) const HEAL: &str = "heal";
 pub(super) const UPDATE: &str = "update";
 pub(super) const REINSTALL_UNINSTALL: &str = "reinstall-uninstall";
 pub(super) const REINSTALL_INSTALL: &str = "reinstall-install";
+pub(super) const BATCH_CHECK: &str = "batch-check";
 pub(super) const INSTALL: &str = "install";
 pub(super) const ESTABLISH: &str = "establish-install";
 /// Updates the components and shared resources that depend on instances which the update installs, and the children of
@@ -48,6 +56,7 @@ pub(super) const ROLLBACK_UPDATE: &str = "rollback-update";
 pub(super) const ROLLBACK_INSTALL: &str = "rollback-install";
 pub(super) const ROLLBACK_ESTABLISH: &str = "rollback-establish";
 pub(super) const ROLLBACK_DEPENDENTS: &str = "rollback-update-components";
+pub(super) const ROLLBACK_CHECK: &str = "rollback-check";
 
 /// A relationship between two instances.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -95,26 +104,25 @@ pub struct UpdateDiff {
     pub started: BTreeSet<String>,
 }
 
-/// Returns the actions of a successful update, in order. They depend only on the parameters: a phase with nothing to do
-/// has an empty graph.
-fn forward_actions(parameters: &Value) -> Vec<NextAction> {
-    let all = |phases: &[&'static str], skip: &str| match is_set(parameters, skip) {
+/// Returns the actions of a successful update, in order. They depend only on the parameters and on the number of
+/// batches: a phase with nothing to do has an empty graph.
+fn forward_actions(parameters: &Value, completed: &[Phase]) -> Vec<NextAction> {
+    let all = |phases: &[&str], skip: &str| match is_set(parameters, skip) {
         true => Vec::new(),
-        false => phases.to_vec(),
+        false => phases.iter().map(|name| (*name).to_owned()).collect(),
     };
     let remove = all(&[UNLINK, UNINSTALL], "skip_uninstall");
-    let change = [
-        all(&[DRIFT], "skip_drift_check"),
-        all(&[STATUS, HEAL], "skip_heal"),
-        vec![UPDATE, REINSTALL_UNINSTALL, REINSTALL_INSTALL],
-    ];
+    let mut change = all(&[DRIFT], "skip_drift_check");
+    change.extend(update_batches::phase_names(parameters, completed));
     let add = all(&[INSTALL, ESTABLISH], "skip_install");
     let phases = match is_set(parameters, "install_first") {
-        true => [add, remove, change.concat()],
-        false => [remove, change.concat(), add],
+        true => [add, remove, change],
+        false => [remove, change, add],
     };
-    let names = phases.into_iter().flatten().chain([UPDATE_DEPENDENTS]);
-    let graphs = names.map(|name| NextAction::Graph(name.into()));
+    let mut names = vec![UNHEALTHY_BEFORE.to_owned()];
+    names.extend(phases.into_iter().flatten());
+    names.push(UPDATE_DEPENDENTS.to_owned());
+    let graphs = names.into_iter().map(NextAction::Graph);
     let start = std::iter::once(NextAction::Effect(Effect::StartUpdate));
     start
         .chain(graphs)
@@ -123,7 +131,7 @@ fn forward_actions(parameters: &Value) -> Vec<NextAction> {
 }
 
 /// Returns the actions of a rollback, in order.
-fn rollback_actions() -> [NextAction; 7] {
+fn rollback_actions() -> [NextAction; 8] {
     let graph = |name: &str| NextAction::Graph(name.into());
     [
         graph(ROLLBACK_UNLINK),
@@ -133,20 +141,26 @@ fn rollback_actions() -> [NextAction; 7] {
         graph(ROLLBACK_INSTALL),
         graph(ROLLBACK_ESTABLISH),
         graph(ROLLBACK_DEPENDENTS),
+        graph(ROLLBACK_CHECK),
     ]
 }
 
 /// Returns the reason why this phase fails the update, if it does.
 fn failure(parameters: &Value, phase: &Phase) -> Option<String> {
+    let name = base_name(&phase.name);
     match &phase.outcome {
+        GraphOutcome::Failed(reason) if name == BATCH_CHECK && !phase.unfinished.is_empty() => Some(format!(
+            "these updated instances did not pass their status check, so the update stopped: {}\n{reason}",
+            abridged(&phase.unfinished)
+        )),
         GraphOutcome::Failed(reason) => Some(reason.clone()),
-        GraphOutcome::Succeeded if phase.name == HEAL && !phase.unknown_outcomes.is_empty() => Some(format!(
+        GraphOutcome::Succeeded if name == HEAL && !phase.unknown_outcomes.is_empty() => Some(format!(
             "the heal operation of these instances timed out or could not run, so their state is unknown: {}{}",
             abridged(&phase.unknown_outcomes),
             quoted_cause(phase, phase.unknown_outcomes.first()?)
         )),
         // Otherwise, the next phase finds out from the topology whether the failed instances are reinstalled.
-        GraphOutcome::Succeeded if phase.name == UPDATE && forbids_reinstall_on_failure(parameters) => {
+        GraphOutcome::Succeeded if name == UPDATE && forbids_reinstall_on_failure(parameters) => {
             update_operation_failure(parameters, phase)
         }
         GraphOutcome::Succeeded => None,
@@ -232,7 +246,7 @@ pub(super) fn is_rolling_back(parameters: &Value, completed: &[Phase]) -> bool {
 
 pub(super) fn next(parameters: &Value, completed: &[Phase]) -> NextAction {
     let Some((begin, reason)) = rollback_start(parameters, completed) else {
-        let next = forward_actions(parameters).into_iter().nth(completed.len());
+        let next = forward_actions(parameters, completed).into_iter().nth(completed.len());
         return next.unwrap_or(NextAction::End(GraphOutcome::Succeeded));
     };
     let rollback_phases = &completed[begin..];
@@ -256,12 +270,58 @@ pub(super) fn graph(
     let empty = UpdateDiff::default();
     let difference = completed.first().and_then(|start| start.difference.as_ref());
     let planner = PhasePlanner::new(parameters, completed, difference.unwrap_or(&empty));
+    let name = base_name(name);
     let selected = planner.instances(name, topology);
     let visible = topology.filtered(
         |id| selected.contains(id) || topology.is_installed(id),
         |link| planner.includes_link(name, link),
     );
-    let selected: Vec<&str> = visible.instance_ids().filter(|id| selected.contains(*id)).collect();
+    let limit = match BatchLimit::of(topology) {
+        // A bad value of the label fails the update, but must not fail its rollback too.
+        Err(_) if is_rolling_back(parameters, completed) => BatchLimit::default(),
+        parsed => parsed?,
+    };
+    let checks = StatusChecks {
+        planner: &planner,
+        limit: &limit,
+        topology,
+    };
+    let mut graph = match name {
+        UNHEALTHY_BEFORE => return checks.record_unhealthy(ids),
+        BATCH => return update_batches::select_batch(&planner, &limit, topology, &visible, ids),
+        BATCH_CHECK => return Ok(checks.after_batch(ids)),
+        ROLLBACK_CHECK => return Ok(checks.after_rollback(ids)),
+        _ => operations(name, &planner, &selected, topology, &visible, ids)?,
+    };
+    if [UNLINK, INSTALL, ESTABLISH].contains(&name) {
+        graph = checks.after_relationships(graph, name, ids);
+    }
+    Ok(match name {
+        // In these graphs, a subgraph without a lifecycle has the relationship operations of a kept instance.
+        UNLINK | UNINSTALL | REINSTALL_UNINSTALL | REINSTALL_INSTALL | INSTALL | ESTABLISH => {
+            graph.in_batches(topology, &limit, ids, |subgraph| subgraph.lifecycle.is_none())
+        }
+        // The failure of a component would keep the rollback from restoring the later batches.
+        ROLLBACK_UPDATE if selected.iter().any(|id| topology.is_composition(id)) => graph,
+        UPDATE_DEPENDENTS | ROLLBACK_UPDATE => {
+            graph.in_batches(&visible, &limit, ids, |subgraph| selected.contains(&*subgraph.instance))
+        }
+        _ => graph,
+    })
+}
+
+/// Plans the operations of a phase. `visible` has only the instances and relationships that exist for that phase.
+fn operations(
+    name: &str,
+    planner: &PhasePlanner<'_>,
+    selected: &BTreeSet<&str>,
+    topology: &Topology,
+    visible: &Topology,
+    ids: &mut dyn IdSource,
+) -> Result<Graph, PlanError> {
+    let parameters = planner.parameters;
+    let is_selected = |id: &str| selected.contains(id);
+    let selected: Vec<&str> = visible.instance_ids().filter(|id| is_selected(id)).collect();
     let ignore_failure = is_set(parameters, "ignore_failure");
     let check_parameters = json!({"ignore_failure": true, "run_by_dependency_order": true});
     let is_outdated = |id: &str| !planner.was_updated(topology, id);
@@ -273,24 +333,33 @@ pub(super) fn graph(
             } else {
                 OnFailure::Retry
             };
-            let graph = build_relationship_graph(&visible, "unlink", on_failure, ids);
+            let graph = build_relationship_graph(visible, "unlink", on_failure, ids);
             Ok(with_installed_values(graph))
         }
-        ROLLBACK_UNLINK => Ok(build_relationship_graph(&visible, "unlink", OnFailure::Ignore, ids)),
-        ESTABLISH | ROLLBACK_ESTABLISH => Ok(build_relationship_graph(&visible, "establish", OnFailure::Retry, ids)),
+        ROLLBACK_UNLINK => Ok(build_relationship_graph(visible, "unlink", OnFailure::Ignore, ids)),
+        ESTABLISH | ROLLBACK_ESTABLISH => Ok(build_relationship_graph(visible, "establish", OnFailure::Retry, ids)),
         DRIFT => {
-            let checks_instance = |id: &str| has_drift_check(&visible, id);
-            check::drift(&check_parameters, &selected, checks_instance, &visible, ids)
+            let checks_instance = |id: &str| has_drift_check(visible, id);
+            check::drift(&check_parameters, &selected, checks_instance, visible, ids)
         }
-        STATUS => check::status(&check_parameters, &selected, &visible, ids),
-        HEAL => build_lifecycle_graph(&visible, &selected, InstanceAction::Keep, OnFailure::Ignore, ids, heal),
+        // An ordered graph has a subgraph for every instance of its topology, which each batch would store again.
+        STATUS if planner.batch.is_one_of_several() => {
+            let batch = visible.filtered(is_selected, |_| true);
+            check::status(&check_parameters, &selected, &batch, ids)
+        }
+        STATUS => check::status(&check_parameters, &selected, visible, ids),
+        HEAL => build_lifecycle_graph(visible, &selected, InstanceAction::Keep, OnFailure::Ignore, ids, heal),
         UPDATE | UPDATE_DEPENDENTS | ROLLBACK_UPDATE | ROLLBACK_DEPENDENTS => {
             let is_rollback = |id: &str| name == ROLLBACK_UPDATE && !visible.is_composition(id);
             let has_changed = |id: &str| {
-                let has_drift = planner.drift(&visible, id) == Drift::Own;
-                is_rollback(id) || has_drift || planner.in_place_reason(&visible, id).is_some()
+                let has_drift = planner.drift(visible, id) == Drift::Own;
+                is_rollback(id) || has_drift || planner.in_place_reason(visible, id).is_some()
             };
-            let graph = update_in_place(&visible, &selected, has_changed, ids)?;
+            let mut later = BTreeSet::new();
+            if name == UPDATE && planner.batch.is_one_of_several() {
+                later = planner.after_current_batch().instances(UPDATE, topology);
+            }
+            let graph = update_in_place(visible, &selected, has_changed, &later, ids)?;
             match name {
                 UPDATE | UPDATE_DEPENDENTS => Ok(graph),
                 _ => Ok(graph.reverting_components()),
@@ -298,37 +367,33 @@ pub(super) fn graph(
         }
         UNINSTALL => {
             // A rollback installs these instances again.
-            let graph = uninstall_all(&visible, &selected, ignore_failure, ids)?;
+            let graph = uninstall_all(visible, &selected, ignore_failure, ids)?;
             Ok(with_installed_values(graph).stopping_at_failed_deletes(topology, |_| true))
         }
         REINSTALL_UNINSTALL | ROLLBACK_UNINSTALL => {
             if name == REINSTALL_UNINSTALL {
-                require_failed_are_reinstalled(parameters, completed, &selected)?;
-                super::dependencies::require_created(&visible, &selected)?;
+                require_failed_are_reinstalled(planner, &selected)?;
+                super::dependencies::require_created(visible, &selected)?;
             }
             let is_installed_again = |id: &str| name == REINSTALL_UNINSTALL || planner.difference.started.contains(id);
-            let graph = uninstall_all(&visible, &selected, ignore_failure || name == ROLLBACK_UNINSTALL, ids)?;
+            let graph = uninstall_all(visible, &selected, ignore_failure || name == ROLLBACK_UNINSTALL, ids)?;
             let graph = with_installed_values(graph).stopping_at_failed_deletes(topology, is_installed_again);
             Ok(graph.keeping_shared_deployments(is_installed_again))
         }
-        ROLLBACK_INSTALL => reinstall::install_deleted(&visible, &selected, ids),
-        _ => install_all(&visible, &selected, ids),
+        ROLLBACK_INSTALL => reinstall::install_deleted(visible, &selected, ids),
+        _ => install_all(visible, &selected, ids),
     }
 }
 
 /// Fails the update if an instance whose `update` operation has failed is not among those that are reinstalled.
-fn require_failed_are_reinstalled(
-    parameters: &Value,
-    completed: &[Phase],
-    reinstalled: &[&str],
-) -> Result<(), PlanError> {
-    let Some(mut phase) = completed.iter().find(|phase| phase.name == UPDATE).cloned() else {
+fn require_failed_are_reinstalled(planner: &PhasePlanner<'_>, reinstalled: &[&str]) -> Result<(), PlanError> {
+    let Some(mut phase) = planner.phase(UPDATE).cloned() else {
         return Ok(());
     };
     for id in reinstalled {
         phase.ignored_failures.remove(*id);
     }
-    update_operation_failure(parameters, &phase).map_or(Ok(()), |reason| Err(PlanError::Rejected(reason)))
+    update_operation_failure(planner.parameters, &phase).map_or(Ok(()), |reason| Err(PlanError::Rejected(reason)))
 }
 
 /// Plans the update operations. The failure of a component or shared resource fails the graph. Any other failure is
@@ -337,6 +402,7 @@ fn update_in_place(
     topology: &Topology,
     selected: &[&str],
     has_changed: impl Fn(&str) -> bool,
+    of_later_batches: &BTreeSet<&str>,
     ids: &mut dyn IdSource,
 ) -> Result<Graph, PlanError> {
     let updated = BTreeSet::from_iter(selected.iter().copied());
@@ -345,7 +411,7 @@ fn update_in_place(
     let mut included = Vec::from_iter(topology.instance_ids());
     included.retain(|id| updated.contains(id) || awaited.contains(id));
     let build = |steps: StepBuilder<'_>| match updated.contains(steps.instance()) {
-        true => update(steps, &has_changed),
+        true => update(steps, &has_changed, |id| of_later_batches.contains(id)),
         false => SubgraphPlan::empty(steps.instance()),
     };
     let graph = build_lifecycle_graph(topology, &included, InstanceAction::Keep, OnFailure::Retry, ids, build)?;

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::update::{
-    ROLLBACK_DEPENDENTS, ROLLBACK_ESTABLISH, ROLLBACK_INSTALL, ROLLBACK_UNINSTALL, ROLLBACK_UNLINK, ROLLBACK_UPDATE,
-    UPDATE, UPDATE_DEPENDENTS,
+    ROLLBACK_CHECK, ROLLBACK_DEPENDENTS, ROLLBACK_ESTABLISH, ROLLBACK_INSTALL, ROLLBACK_UNINSTALL, ROLLBACK_UNLINK,
+    ROLLBACK_UPDATE, UPDATE, UPDATE_DEPENDENTS,
 };
+use super::update_batches::base_name;
+use super::update_checks::healthy_before;
 use super::update_selection::PhasePlanner;
 use super::update_unapplied::abridged;
 use super::{Effect, Link, Phase, Program};
@@ -35,8 +37,12 @@ impl Program {
         let mut restored = BTreeSet::new();
         let mut unrestored = BTreeSet::new();
         for phase in completed {
-            match phase.name.as_str() {
-                UPDATE | UPDATE_DEPENDENTS => unrestored.extend(&phase.instances),
+            match base_name(&phase.name) {
+                UPDATE | UPDATE_DEPENDENTS => unrestored.extend(phase.instances.difference(&phase.unstarted)),
+                ROLLBACK_CHECK => {
+                    let healthy = healthy_before(completed);
+                    unrestored.extend(phase.ignored_failures.iter().filter(|id| healthy.contains(id.as_str())));
+                }
                 ROLLBACK_UPDATE | ROLLBACK_INSTALL | ROLLBACK_DEPENDENTS => {
                     for id in &phase.instances {
                         if phase.has_succeeded_on(id) {
@@ -112,6 +118,7 @@ pub(super) fn describe_failure(phase: &Phase) -> Option<String> {
             "The uninstall of these instances had failures, so resources may be left. One whose `delete` failed is not \
              created again"
         }
+        ROLLBACK_CHECK => "These instances fail their status check with the previous values too",
         _ => "These instances failed to apply the previous values, and may be partly updated",
     };
     let mut text = format!("{consequence}: {}", abridged(&phase.ignored_failures));

@@ -11,6 +11,7 @@ use super::update::{
     ROLLBACK_ESTABLISH, ROLLBACK_INSTALL, ROLLBACK_UNINSTALL, ROLLBACK_UNLINK, ROLLBACK_UPDATE, STATUS, UNINSTALL,
     UNLINK, UPDATE, UPDATE_DEPENDENTS, UPDATE_OPERATIONS, UpdateDiff,
 };
+use super::update_batches::{BATCH_PHASES, BatchProgress, base_name};
 use super::{PendingChanges, Phase, check, is_set};
 use crate::engine::is_falsy;
 use crate::topology::Topology;
@@ -53,8 +54,9 @@ struct Changed<'t> {
 /// The inputs for planning a phase.
 pub(super) struct PhasePlanner<'p> {
     pub(super) parameters: &'p Value,
-    completed: &'p [Phase],
+    pub(super) completed: &'p [Phase],
     pub(super) difference: &'p UpdateDiff,
+    pub(super) batch: BatchProgress<'p>,
 }
 
 impl<'p> PhasePlanner<'p> {
@@ -63,6 +65,15 @@ impl<'p> PhasePlanner<'p> {
             parameters,
             completed,
             difference,
+            batch: BatchProgress::of(completed),
+        }
+    }
+
+    /// Returns a planner that selects the instances of all later batches.
+    pub(super) fn after_current_batch(&self) -> Self {
+        Self {
+            batch: BatchProgress::after(self.completed),
+            ..*self
         }
     }
 
@@ -70,20 +81,43 @@ impl<'p> PhasePlanner<'p> {
         is_set(self.parameters, name)
     }
 
+    /// Returns a completed phase. Of a phase that each batch repeats, it returns that of the current batch.
     pub(super) fn phase(&self, name: &str) -> Option<&'p Phase> {
-        self.completed.iter().find(|phase| phase.name == name)
+        match BATCH_PHASES.contains(&name) {
+            true => self.batch.phase(name),
+            false => self.completed.iter().find(|phase| phase.name == name),
+        }
+    }
+
+    /// Returns the completed phases with this name, from all batches.
+    pub(super) fn all_phases(&self, name: &str) -> impl Iterator<Item = &'p Phase> {
+        let completed = self.completed.iter();
+        completed.filter(move |phase| base_name(&phase.name) == name)
+    }
+
+    /// Returns the instances on which the phases with this name have begun.
+    pub(super) fn touched(&self, name: &str) -> BTreeSet<&'p str> {
+        let phases = self.all_phases(name);
+        let begun = phases.flat_map(|phase| phase.instances.difference(&phase.unstarted));
+        begun.map(String::as_str).collect()
     }
 
     /// Returns whether the update operations of an instance have applied the new values.
     pub(super) fn was_updated(&self, topology: &Topology, id: &str) -> bool {
-        let has_succeeded = |phase: &Phase| phase.instances.contains(id) && !phase.ignored_failures.contains(id);
-        has_update_operation(topology, id) && self.phase(UPDATE).is_some_and(has_succeeded)
+        has_update_operation(topology, id) && self.all_phases(UPDATE).any(|phase| phase.has_succeeded_on(id))
+    }
+
+    /// Returns the uninstalled instances of the batches that have reached their install.
+    fn installed_again(&self) -> BTreeSet<&'p str> {
+        let batches = self.all_phases(REINSTALL_INSTALL).count();
+        let uninstalls = self.all_phases(REINSTALL_UNINSTALL).take(batches);
+        let instances = uninstalls.flat_map(|phase| &phase.instances);
+        instances.map(String::as_str).collect()
     }
 
     /// Returns the instances that a phase acts on.
     pub(super) fn instances<'t>(&self, name: &str, topology: &'t Topology) -> BTreeSet<&'t str> {
-        let empty = BTreeSet::new();
-        let touched = |phase: &str| self.phase(phase).map_or(&empty, |phase| &phase.instances);
+        let is_in = |phase: &str, id: &str| self.phase(phase).is_some_and(|phase| phase.instances.contains(id));
         let matching = |predicate: &dyn Fn(&str) -> bool| -> BTreeSet<&'t str> {
             topology.instance_ids().filter(|id| predicate(id)).collect()
         };
@@ -102,44 +136,52 @@ impl<'p> PhasePlanner<'p> {
                 let unhealed = self.unhealed(topology);
                 to_reinstall.extend(&unhealed);
                 let waiting = self.waiting_for_install(topology, to_reinstall);
-                updatable.retain(|id| !unhealed.contains(id) && !waiting.contains(id));
+                updatable.retain(|id| self.batch.is_due(id) && !unhealed.contains(id) && !waiting.contains(id));
                 updatable
             }
             REINSTALL_UNINSTALL => self.reinstall_reasons(topology).into_keys().collect(),
             REINSTALL_INSTALL => {
-                let was_left_out = |id: &str| self.phase(INSTALL).is_some() && !touched(INSTALL).contains(id);
+                let was_left_out = |id: &str| self.phase(INSTALL).is_some() && !is_in(INSTALL, id);
                 let is_overdue = |id: &str| difference.added.contains(id) && was_left_out(id) && !is_started(id);
-                matching(&|id| touched(REINSTALL_UNINSTALL).contains(id) || is_overdue(id))
+                let mut overdue = matching(&is_overdue);
+                if !overdue.is_empty() {
+                    overdue = &overdue - &self.waiting_for_reinstall(topology);
+                }
+                matching(&|id| is_in(REINSTALL_UNINSTALL, id) || overdue.contains(id))
             }
             INSTALL => {
                 let waiting = self.waiting_for_reinstall(topology);
                 matching(&|id| difference.added.contains(id) && !waiting.contains(id))
             }
             UPDATE_DEPENDENTS => {
-                let reinstalled = matching(&|id| touched(REINSTALL_UNINSTALL).contains(id));
+                let updated = self.touched(UPDATE);
+                let uninstalled = self.touched(REINSTALL_UNINSTALL);
+                let reinstalled = matching(&|id| uninstalled.contains(id));
                 let waiting = self.waiting_for_install(topology, reinstalled.clone());
                 let mut due = self.kept(topology);
-                due.retain(|id| waiting.contains(id) || !touched(UPDATE).contains(*id));
+                due.retain(|id| waiting.contains(id) || !updated.contains(id));
                 due.extend(matching(&|id| difference.unfinished_components.contains(id)));
                 due.retain(|id| topology.is_composition(id) && !reinstalled.contains(id));
                 due
             }
             // The rollback uninstalls the instances that the update installed or left incomplete.
-            ROLLBACK_UNINSTALL => matching(&|id| {
-                let is_new = difference.added.contains(id)
-                    || self.phase(REINSTALL_INSTALL).is_some() && touched(REINSTALL_UNINSTALL).contains(id);
-                let is_incomplete = difference.started.contains(id) && !is_started(id);
-                topology.is_installed(id) && (is_new || is_incomplete)
-            }),
+            ROLLBACK_UNINSTALL => {
+                let installed_again = self.installed_again();
+                matching(&|id| {
+                    let is_new = difference.added.contains(id) || installed_again.contains(id);
+                    let is_incomplete = difference.started.contains(id) && !is_started(id);
+                    topology.is_installed(id) && (is_new || is_incomplete)
+                })
+            }
             ROLLBACK_UPDATE => {
                 let waiting = dependent_compositions(topology, self.instances(ROLLBACK_INSTALL, topology));
-                let was_updated = |id: &str| touched(UPDATE).contains(id) || touched(UPDATE_DEPENDENTS).contains(id);
+                let updated = &self.touched(UPDATE) | &self.touched(UPDATE_DEPENDENTS);
                 let is_unfinished = |id: &str| difference.unfinished_components.contains(id);
-                matching(&|id| was_updated(id) && (is_unfinished(id) || is_started(id) && !waiting.contains(id)))
+                matching(&|id| updated.contains(id) && (is_unfinished(id) || is_started(id) && !waiting.contains(id)))
             }
             ROLLBACK_INSTALL => matching(&|id| difference.started.contains(id) && !is_started(id)),
             ROLLBACK_DEPENDENTS => {
-                let reinstalled = matching(&|id| touched(ROLLBACK_INSTALL).contains(id));
+                let reinstalled = matching(&|id| is_in(ROLLBACK_INSTALL, id));
                 let mut waiting = dependent_compositions(topology, reinstalled.clone());
                 waiting.retain(|id| !reinstalled.contains(id) && is_started(id));
                 // Their inputs would come from an instance that could not be restored.
@@ -153,10 +195,11 @@ impl<'p> PhasePlanner<'p> {
     /// Returns the added instances whose container is still to be reinstalled, and their dependents. Even with
     /// `install_first`, they are installed after that container.
     fn waiting_for_reinstall<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
-        if self.phase(REINSTALL_UNINSTALL).is_some() {
+        let has_begun = self.all_phases(REINSTALL_UNINSTALL).next().is_some();
+        if has_begun && !self.batch.is_one_of_several() {
             return BTreeSet::new();
         }
-        let reinstalled = Vec::from_iter(self.reinstall_reasons(topology).into_keys());
+        let reinstalled = Vec::from_iter(self.after_current_batch().reinstall_reasons(topology).into_keys());
         let mut waiting = BTreeSet::from_iter(topology.contained(&reinstalled));
         waiting.retain(|id| self.difference.added.contains(*id));
         waiting.extend(topology.dependents(waiting.clone()));
@@ -180,12 +223,17 @@ impl<'p> PhasePlanner<'p> {
     pub(super) fn includes_link(&self, name: &str, link: &Link) -> bool {
         let is_new = self.difference.extended.contains(link);
         let is_old = self.difference.reduced.contains(link);
-        let has_run = |phase: &str| self.phase(phase).is_some();
+        let has_reached_source = |phase: &Phase| !phase.unstarted.contains(&link.source);
+        let has_run = |phase: &str| self.phase(phase).is_some_and(has_reached_source);
         match name {
             UNLINK => is_old,
             ESTABLISH => is_new,
             ROLLBACK_UNLINK => is_new && has_run(ESTABLISH),
-            ROLLBACK_UNINSTALL => !(is_new || is_old && has_run(UNLINK)),
+            ROLLBACK_UNINSTALL => {
+                let is_to_added = self.difference.added.contains(&link.target);
+                let is_unreached = is_to_added && self.phase(INSTALL).is_some() && !has_run(INSTALL);
+                !(is_new || is_unreached || is_old && has_run(UNLINK))
+            }
             ROLLBACK_UPDATE | ROLLBACK_INSTALL | ROLLBACK_DEPENDENTS => true,
             ROLLBACK_ESTABLISH => {
                 let reinstalled = self.phase(ROLLBACK_INSTALL).map(|phase| &phase.instances);
@@ -197,7 +245,7 @@ impl<'p> PhasePlanner<'p> {
     }
 
     /// Returns the started instances that the update keeps.
-    fn kept<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
+    pub(super) fn kept<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
         let ids = topology.instance_ids().filter(|id| topology.state_of(id) == "started");
         ids.filter(|id| !self.difference.added.contains(*id) && !self.difference.removed.contains(*id))
             .collect()
@@ -224,15 +272,18 @@ impl<'p> PhasePlanner<'p> {
         covered
     }
 
-    /// Returns the instances that the update reinstalls according to the completed phases, each with the reason.
+    /// Returns the instances that the current batch reinstalls according to the completed phases, each with the reason.
     pub(super) fn reinstall_reasons<'t>(&self, topology: &'t Topology) -> BTreeMap<&'t str, &'static str> {
         let mut reasons = self.planned_reinstalls(topology);
         let mut unrepaired = self.unhealed(topology);
         unrepaired.extend(self.reinstalled_on_failure(topology, self.failed_in(UPDATE, topology)));
+        let mut roots = self.with_contents(topology, reasons.keys().copied().collect());
+        roots.retain(|id| self.batch.is_due(id));
         for id in unrepaired {
             reasons.entry(id).or_insert("It could not be healed or updated.");
+            roots.insert(id);
         }
-        let reinstalled = self.with_contents(topology, reasons.keys().copied().collect());
+        let reinstalled = self.with_contents(topology, roots);
         let reason_of = |id| (id, reasons.get(id).copied().unwrap_or(CONTAINER_IS_REINSTALLED));
         reinstalled.into_iter().map(reason_of).collect()
     }
@@ -401,7 +452,7 @@ impl<'p> PhasePlanner<'p> {
     /// its own checks.
     fn checked<'t>(&self, topology: &'t Topology) -> BTreeSet<&'t str> {
         let mut checked = self.classify(topology).updatable;
-        checked.retain(|id| !topology.is_composition(id));
+        checked.retain(|id| self.batch.is_due(id) && !topology.is_composition(id));
         checked
     }
 

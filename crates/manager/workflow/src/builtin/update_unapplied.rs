@@ -49,6 +49,7 @@ impl Program {
             return None;
         }
         let mut list = UnappliedList {
+            reinstalled: planner.touched(REINSTALL_UNINSTALL),
             planner,
             topology,
             lines: Vec::new(),
@@ -65,6 +66,7 @@ impl Program {
 struct UnappliedList<'a> {
     planner: PhasePlanner<'a>,
     topology: &'a Topology,
+    reinstalled: BTreeSet<&'a str>,
     lines: Vec<String>,
 }
 
@@ -86,8 +88,7 @@ impl<'a> UnappliedList<'a> {
 
     /// Returns whether an instance has kept running, and has no operation that could have changed it.
     fn is_untouched(&self, id: &str) -> bool {
-        let reinstall = self.planner.phase(REINSTALL_UNINSTALL);
-        let is_reinstalled = reinstall.is_some_and(|phase| phase.instances.contains(id));
+        let is_reinstalled = self.reinstalled.contains(id);
         self.planner.difference.started.contains(id) && !is_reinstalled && !has_update_operation(self.topology, id)
     }
 

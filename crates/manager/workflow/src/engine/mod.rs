@@ -171,6 +171,14 @@ impl Engine {
         subgraphs.filter_map(instance).collect()
     }
 
+    /// Returns the instances whose subgraph still waits for its dependencies, so that none of its tasks has run.
+    pub fn unstarted_instances(&self) -> BTreeSet<String> {
+        let is_waiting = |entry: &&Entry| entry.blockers > 0 && entry.task.state == OperationState::Pending;
+        let tasks = self.tasks.values().filter(is_waiting).map(|entry| &entry.task);
+        let subgraphs = tasks.filter(|task| matches!(task.kind, TaskKind::Subgraph(_)));
+        subgraphs.filter_map(instance).collect()
+    }
+
     fn note_ignored_failure(&mut self, instance: Option<String>, cause: String, is_outcome_unknown: bool) {
         if let Some(instance) = &instance {
             self.ignored_causes.entry(instance.clone()).or_insert(cause);

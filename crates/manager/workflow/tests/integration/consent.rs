@@ -281,12 +281,15 @@ impl<'e> Evidence<'e> {
             "update" => is_named(scenario, root) || needs_reinstall(scenario, root),
             _ => false,
         };
-        // An update ends early if another instance cannot be healed or updated.
+        // An update ends early if another instance cannot be healed or updated, or fails its check afterwards.
         let has_failed_repair = |attempt: &Attempt| {
             ["heal", "update"].contains(&attempt.operation.as_str()) && attempt.result != Behaviour::Succeeds
         };
         if scenario.workflow == "update" && self.outcome != GraphOutcome::Succeeded {
-            prop_assert!(attempts.iter().any(has_failed_repair), "{}", self.error());
+            let has_failed_check =
+                |attempt: &Attempt| attempt.operation == "check_status" && attempt.result != Behaviour::Succeeds;
+            let is_stopped = self.error().contains("status check") && attempts.iter().any(has_failed_check);
+            prop_assert!(is_stopped || attempts.iter().any(has_failed_repair), "{}", self.error());
             return Ok(());
         }
         for node in scenario.nodes.iter().filter(|node| node.has("delete")) {

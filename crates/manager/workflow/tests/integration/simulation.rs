@@ -143,6 +143,7 @@ impl World {
             unknown_outcomes: engine.unknown_outcomes().clone(),
             ignored_causes: engine.ignored_causes().clone(),
             unfinished: engine.unfinished_instances(),
+            unstarted: engine.unstarted_instances(),
             instances: instances.clone(),
             difference: None,
         };

@@ -382,13 +382,14 @@ fn a_changed_input_is_applied_or_fails_the_update_and_no_failure_reinstalls_with
                 let case = format!("{operations:?} {failing:?} {is_runtime_only} {parameters}: {attempts:?}");
                 let has_run = |operation: &str| attempts.contains(&format!("app_1:{operation}"));
                 let is_updated = has_run("update") && !failing.contains(&"update");
+                let is_healthy = !failing.contains(&"check_status");
                 assert_eq!(
                     outcome == GraphOutcome::Succeeded,
-                    is_updated || has_run("create"),
+                    (is_updated || has_run("create")) && is_healthy,
                     "{case}"
                 );
                 if operations.contains(&"update") && has_consent {
-                    assert_eq!(outcome, GraphOutcome::Succeeded, "{case}");
+                    assert!(is_updated || has_run("create"), "{case}");
                 } else if operations.contains(&"update") {
                     assert!(has_run("update") && !has_run("delete"), "{case}");
                 }

@@ -139,6 +139,7 @@ impl<'s> Execution<'s> {
         let settings = Settings {
             lifecycle_retries: self.scenario.lifecycle_retries,
             max_retries: 0,
+            retry_interval: 0.0,
             ..settings()
         };
         let mut engine = Engine::new(graph, settings);
@@ -153,7 +154,7 @@ impl<'s> Execution<'s> {
             }
             let step = engine.advance(0, &mut self.ids);
             if step.is_empty() {
-                break engine.outcome(0).expect("no operation is retried, so none is delayed");
+                break engine.outcome(0).expect("no retry is delayed");
             }
             self.record(&name, &step);
             for id in step.started {
@@ -165,6 +166,8 @@ impl<'s> Execution<'s> {
             instances,
             ignored_failures: engine.ignored_failures().clone(),
             unknown_outcomes: engine.unknown_outcomes().clone(),
+            unfinished: engine.unfinished_instances(),
+            unstarted: engine.unstarted_instances(),
             ..Phase::succeeded(name)
         }
     }

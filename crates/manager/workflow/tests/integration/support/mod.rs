@@ -1,6 +1,7 @@
 //! Helpers that build deployments and run workflows without a manager.
 
 pub mod executor;
+pub mod scaled_deployment;
 pub mod scenario;
 
 use conclave_types::OperationId;
@@ -113,6 +114,7 @@ pub fn run_phase(
         unknown_outcomes: engine.unknown_outcomes().clone(),
         ignored_causes: engine.ignored_causes().clone(),
         unfinished: engine.unfinished_instances(),
+        unstarted: engine.unstarted_instances(),
         instances: touched,
         difference: None,
     }
