@@ -112,7 +112,7 @@ impl Logins {
              ALTER ROLE \"{name}\" CONNECTION LIMIT {connections};
              ALTER ROLE \"{name}\" SET default_transaction_read_only = {read_only}"
         );
-        let created = self.0.batch_execute(&statements).await;
+        let created = self.exclusively(self.0.batch_execute(&statements)).await?;
         match created {
             Err(error) if error.code() == Some(&SqlState::DUPLICATE_OBJECT) => {
                 if self.list().await?.contains(login) {
@@ -132,6 +132,22 @@ impl Logins {
     /// # Errors
     /// Fails if a statement fails.
     pub async fn remove(&self, name: &str) -> Result<bool, DatabaseError> {
+        self.exclusively(self.drop_login(name)).await?
+    }
+
+    /// Runs a change while no other command changes logins. PostgreSQL does not queue concurrent changes of one role,
+    /// but fails them with errors about its catalog.
+    async fn exclusively<T>(&self, change: impl Future<Output = T>) -> Result<T, DatabaseError> {
+        let lock = "SELECT pg_advisory_lock(hashtext('conclave logins'))";
+        let locked = self.0.batch_execute(lock).await;
+        locked.map_err(DatabaseError::query("wait for other changes of logins"))?;
+        let result = change.await;
+        let unlocked = self.0.batch_execute("SELECT pg_advisory_unlock_all()").await;
+        unlocked.map_err(DatabaseError::query("finish the change of logins"))?;
+        Ok(result)
+    }
+
+    async fn drop_login(&self, name: &str) -> Result<bool, DatabaseError> {
         // Unlike `list`, this also finds the login that an interrupted removal has locked.
         let sql = "SELECT 1 FROM pg_roles WHERE rolname = $1 AND NOT rolsuper AND rolname !~ '^(pg_|conclave)'
             AND pg_has_role(oid, $2, 'MEMBER')";

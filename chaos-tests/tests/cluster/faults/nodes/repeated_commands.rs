@@ -43,6 +43,20 @@ impl Playbook<'_> {
         [self.expect(node, line, true), self.repeat(node, line)]
     }
 
+    /// Runs a command several times at once, on one node and on another, as a playbook for all hosts may.
+    fn concurrently(&mut self, line: &str) {
+        let playbook = &*self;
+        let results = std::thread::scope(|scope| {
+            let calls = [1, 1, 2].map(|node| scope.spawn(move || playbook.call(node, line)));
+            calls.map(|call| call.join().unwrap())
+        });
+        let changes = results.iter().flatten().filter(|output| output["changed"] == true);
+        if changes.count() != 1 || results.iter().any(Result::is_err) {
+            self.problems
+                .push(format!("`{line}` must succeed, and report one change: {results:?}"));
+        }
+    }
+
     fn refuse(&mut self, node: u8, line: &str, reason: &str) {
         let result = self.call(node, line);
         if !result.as_ref().is_err_and(|error| error.contains(reason)) {
@@ -131,6 +145,17 @@ fn repeat_settings(playbook: &mut Playbook) {
         "database lost-writes release lost-writes-20270102T030405Z --delete-data",
     ] {
         playbook.repeat(1, line);
+    }
+}
+
+fn repeat_concurrently(playbook: &mut Playbook) {
+    for line in [
+        "database login create grace",
+        "database login remove grace",
+        "cluster settings set workflows.task_retries 5",
+        "cluster settings set work_mem 6MB",
+    ] {
+        playbook.concurrently(line);
     }
 }
 
@@ -240,6 +265,7 @@ async fn repeated_commands_succeed_and_report_that_nothing_changed() {
     };
     repeat_credentials(&mut playbook);
     repeat_settings(&mut playbook);
+    repeat_concurrently(&mut playbook);
     repeat_files(&mut playbook);
     repeat_membership(&mut playbook).await;
     repeat_backups(&mut playbook);

@@ -35,11 +35,11 @@ pub(super) async fn set_virtual_ip(node: &NodeArgs, local: &LocalCluster, addres
         change.allow_stranded_agents();
     }
     change.validate(false).await?;
-    let revision = change.commit().await?;
-    for note in change.wait(revision).await? {
+    let committed = change.commit().await?;
+    for note in change.wait(committed.revision).await? {
         eprintln!("note: {note}");
     }
-    Ok(true)
+    Ok(committed.is_changed)
 }
 
 /// Reports which node has the address. The claim stands without one, because users can reach the nodes directly.

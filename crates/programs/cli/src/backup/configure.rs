@@ -217,7 +217,7 @@ pub(super) async fn run(command: ConfigureCommand) -> Result<()> {
         return change.finish(args).await;
     }
     change.validate(args.accept_data_loss).await?;
-    let revision = change.commit().await?;
+    let committed = change.commit().await?;
 
     // The passphrase is in use from now on, so the operator must get it even if a later step fails.
     let notice = passphrase.as_ref().map(|passphrase| {
@@ -226,7 +226,7 @@ pub(super) async fn run(command: ConfigureCommand) -> Result<()> {
     if let Some(notice) = notice.as_ref().filter(|_| !args.node.is_json()) {
         crate::out::print_line(notice);
     }
-    let activated = command.activate(&change, revision).await;
+    let activated = command.activate(&change, committed.revision).await;
     if let Some(notice) = notice.filter(|_| args.node.is_json() && activated.is_err()) {
         eprintln!("{notice}");
     }
@@ -247,7 +247,7 @@ pub(super) async fn run(command: ConfigureCommand) -> Result<()> {
     )];
     lines.extend(notes.iter().map(|note| format!("! {note}")));
     let value = json!({
-        "changed": !change.describe().is_empty(), "target": command.target, "schedule": schedule,
+        "changed": committed.is_changed, "target": command.target, "schedule": schedule,
         "encrypted": is_encrypted, "passphrase": passphrase, "notes": notes,
     });
     args.node.print_result(&value, &lines.join("\n"));

@@ -48,6 +48,23 @@ pub(crate) enum TargetCheck {
     NewPassphrase,
 }
 
+/// The result of storing a change.
+#[derive(Clone, Copy)]
+pub(crate) struct Committed {
+    pub(crate) revision: u64,
+    /// This is `false` if a concurrent command has stored the same values first.
+    pub(crate) is_changed: bool,
+}
+
+impl Committed {
+    fn unchanged(revision: u64) -> Self {
+        Self {
+            revision,
+            is_changed: false,
+        }
+    }
+}
+
 /// The settings that a command has read, and its edits of them.
 pub(crate) struct Change<'a> {
     pub(crate) settings: ClusterSettings,
@@ -314,19 +331,18 @@ impl<'a> Change<'a> {
         Ok(())
     }
 
-    /// Stores a validated change, unless another command has changed the settings meanwhile. Returns their revision.
-    pub(crate) async fn commit(&self) -> Result<u64> {
-        let revision = self.commit_keys().await?;
+    /// Stores a validated change, unless another command has changed the settings meanwhile.
+    pub(crate) async fn commit(&self) -> Result<Committed> {
+        let mut committed = self.commit_keys().await?;
         for (name, value) in &self.parameters {
-            let proposed = self.admin.propose(postgres::command(name, value.as_deref())).await;
-            proposed.with_context(|| format!("failed to store {name}; repeat the command"))?;
+            committed.is_changed |= postgres::store(self.node, &self.state, name, value.as_deref()).await?;
         }
-        Ok(revision)
+        Ok(committed)
     }
 
-    async fn commit_keys(&self) -> Result<u64> {
+    async fn commit_keys(&self) -> Result<Committed> {
         if self.settings.values == self.before.values {
-            return Ok(self.before.revision);
+            return Ok(Committed::unchanged(self.before.revision));
         }
         let actor = format!("{} on {}", crate::audit::calling_account(), self.config.node.name);
         let stored = self.settings.seal(&self.before, &actor)?;
@@ -335,7 +351,10 @@ impl<'a> Change<'a> {
             .propose(CONFIGURATION.put_if_unchanged(&self.state, &stored))
             .await
         {
-            Ok(_) => Ok(stored.revision),
+            Ok(_) => Ok(Committed {
+                revision: stored.revision,
+                is_changed: true,
+            }),
             // Automation may run the same command on all nodes concurrently.
             Err(ConsensusError::Rejected(Rejection::SettingChanged(_))) => {
                 let latest = ClusterSettings::read(&fetch_state(self.node).await?, &self.cluster_key)?;
@@ -343,7 +362,7 @@ impl<'a> Change<'a> {
                     latest.values == self.settings.values,
                     "another command changed the settings at the same time, so this one changed nothing; repeat it"
                 );
-                Ok(latest.revision)
+                Ok(Committed::unchanged(latest.revision))
             }
             Err(error) => Err(error.into()),
         }
@@ -381,17 +400,20 @@ impl<'a> Change<'a> {
     pub(crate) async fn finish(mut self, args: &ChangeArgs) -> Result<()> {
         self.agents.strand_agents = args.agents.strand_agents || args.dry_run;
         self.validate(args.accept_data_loss || args.dry_run).await?;
-        let mut revision = self.before.revision;
+        let mut committed = Committed::unchanged(self.before.revision);
         let mut notes = Vec::new();
         if args.dry_run {
             notes.extend(self.check_retention().err().map(|error| error.to_string()));
             notes.push("this was a dry run, so nothing was changed".to_owned());
         } else {
-            revision = self.commit().await?;
-            notes = self.wait(revision).await?;
+            committed = self.commit().await?;
+            notes = self.wait(committed.revision).await?;
         }
-        let changes = self.describe();
-        let is_changed = !changes.is_empty() && !args.dry_run;
+        let Committed { revision, is_changed } = committed;
+        let mut changes = Vec::new();
+        if is_changed || args.dry_run {
+            changes = self.describe();
+        }
         let value = json!({"changed": is_changed, "changes": changes, "revision": revision, "notes": notes});
         let mut lines = changes;
         if lines.is_empty() {

@@ -173,11 +173,11 @@ pub(crate) async fn set_values(node: &NodeArgs, values: &[(&str, Value)]) -> Res
         change.set(name, value.clone())?;
     }
     change.validate(false).await?;
-    let revision = change.commit().await?;
-    for note in change.wait(revision).await? {
+    let committed = change.commit().await?;
+    for note in change.wait(committed.revision).await? {
         eprintln!("note: {note}");
     }
-    Ok(!change.describe().is_empty())
+    Ok(committed.is_changed)
 }
 
 /// Runs `conclave cluster certificates install`.

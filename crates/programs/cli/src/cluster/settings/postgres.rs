@@ -1,8 +1,10 @@
 //! Manages PostgreSQL parameters for the whole cluster.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use conclave_cluster_state::settings::POSTGRES_PARAMETER;
+use conclave_cluster_state::{ClusterState, Command, Rejection};
 use conclave_config::NodeConfig;
+use conclave_consensus::ConsensusError;
 use conclave_postgres::parameters::check;
 use conclave_status::NodeReport;
 use serde_json::json;
@@ -19,18 +21,37 @@ pub(super) fn validate(config: &NodeConfig, name: &str, value: Option<&str>) -> 
     value.map_or(Ok(()), |value| validate_with_postgres(config, name, value))
 }
 
-pub(super) fn command(name: &str, value: Option<&str>) -> conclave_cluster_state::Command {
-    let setting = POSTGRES_PARAMETER.of(name);
-    value.map_or_else(|| setting.clear(), |value| setting.put(&value.to_owned()))
+/// Stores a parameter that was read in `state`. Returns `false` if it already had the value, or if a concurrent command
+/// has stored the same one.
+pub(super) async fn store(node: &NodeArgs, state: &ClusterState, name: &str, value: Option<&str>) -> Result<bool> {
+    let key = POSTGRES_PARAMETER.of(name).key().to_owned();
+    let stored_in = |state: &ClusterState| state.settings().get(&key).cloned().unwrap_or_default();
+    let value = json!(value);
+    if stored_in(state) == value {
+        return Ok(false);
+    }
+    let command = Command::SwapSetting {
+        key: key.clone(),
+        expected: stored_in(state),
+        value: value.clone(),
+    };
+    let (_, admin) = node.connect()?;
+    match admin.propose(command).await {
+        Ok(_) => Ok(true),
+        Err(ConsensusError::Rejected(Rejection::SettingChanged(_))) => {
+            ensure!(
+                stored_in(&fetch_state(node).await?) == value,
+                "another command changed {name} at the same time; repeat this one"
+            );
+            Ok(false)
+        }
+        Err(error) => Err(error).with_context(|| format!("failed to store {name}; repeat the command")),
+    }
 }
 
 pub(super) async fn put(node: &NodeArgs, name: &str, value: Option<&str>) -> Result<()> {
-    let (config, admin) = node.connect()?;
-    validate(&config, name, value)?;
-    let state = fetch_state(node).await?;
-    let stored = state.settings().get(POSTGRES_PARAMETER.of(name).key());
-    let is_changed = stored.and_then(serde_json::Value::as_str) != value;
-    admin.propose(command(name, value)).await?;
+    validate(&node.load()?, name, value)?;
+    let is_changed = store(node, &fetch_state(node).await?, name, value).await?;
     let text = match &value {
         Some(value) => format!("{name} is {value}"),
         None => format!("{name} has its default value"),
@@ -48,16 +69,14 @@ pub(super) async fn put(node: &NodeArgs, name: &str, value: Option<&str>) -> Res
 #[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
 fn validate_with_postgres(config: &NodeConfig, name: &str, value: &str) -> Result<()> {
     let bin = conclave_postgres::programs_dir(&config.data_dir, config.postgres_bin_dir.as_deref())?;
-    let dir = config.data_dir.join("settings-check");
-    std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
-    let file = dir.join("postgresql.conf");
+    let dir = tempfile::tempdir_in(&config.data_dir).context("create a directory in data_dir")?;
+    let file = dir.path().join("postgresql.conf");
     std::fs::write(&file, "").with_context(|| format!("write {}", file.display()))?;
     let output = conclave_postgres::server_inquiry(&bin)
         .args(["-C", name, "-c", &format!("{name}={value}"), "-D"])
-        .arg(&dir)
+        .arg(dir.path())
         .output()
         .with_context(|| format!("run {}", bin.join("postgres").display()))?;
-    std::fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         let reason: Vec<&str> = stderr
