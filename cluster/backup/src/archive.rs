@@ -120,6 +120,11 @@ impl Archive {
         self.of_target(role).map(TargetArchive::details)
     }
 
+    /// Returns whether the primary's node has compared each target with its data, or has failed to.
+    pub(crate) fn has_compared_targets(&self) -> bool {
+        self.targets.iter().all(TargetArchive::is_compared)
+    }
+
     fn of_target(&self, role: TargetRole) -> Option<&TargetArchive> {
         self.targets.iter().find(|archive| archive.flush.options.role == role)
     }
@@ -190,6 +195,18 @@ impl TargetArchive {
             state,
             backups,
         }
+    }
+
+    fn is_compared(&self) -> bool {
+        if self.target.error().is_some() {
+            return true;
+        }
+        if self.flush.options.database.is_external() {
+            let files = &self.state.borrow().details;
+            return files.archived_at.is_some() || files.error.is_some();
+        }
+        let wal = self.wal.borrow();
+        wal.active || wal.trouble.is_some()
     }
 
     fn details(&self) -> ArchiveDetails {

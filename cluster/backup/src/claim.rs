@@ -149,6 +149,18 @@ impl BackupRepository {
         self.write_claim(system_id, &claim).await
     }
 
+    /// Returns whether [`Self::take_over`] has already written this claim, which may be unfinished.
+    pub async fn is_taken_over(
+        &self,
+        system_id: &str,
+        owner: &str,
+        released_hold: Option<&str>,
+    ) -> Result<bool, BackupError> {
+        let claim = self.read_claim(system_id).await?.unwrap_or_default();
+        let is_own = claim.owner == owner || claim.owner == unfinished_owner(owner);
+        Ok(is_own && claim.is_explicit && claim.released_hold.as_deref() == released_hold)
+    }
+
     /// Returns the epoch that the new owner must store in `CLAIM_EPOCH` before it acts as the production cluster.
     pub async fn claim_epoch(&self, system_id: &str) -> Result<i64, BackupError> {
         Ok(self.read_claim(system_id).await?.unwrap_or_default().epoch)

@@ -1,4 +1,5 @@
-//! Reads the claim once when a node starts, so that a site which returns after a takeover starts no work.
+//! Reads the claim once when a node starts, so that a site which returns after a takeover starts no work. A single node
+//! also waits until its archiver has found out whether the disk was reverted.
 //!
 //! While the cluster runs, the primary's node follows the claim in `target_check`. A failover therefore never waits for
 //! the target.
@@ -100,6 +101,7 @@ impl ClaimCheck {
                     return claim;
                 }
             }
+            self.wait_for_comparison(state).await;
             None
         };
         tokio::select! {
@@ -111,6 +113,18 @@ impl ClaimCheck {
                 );
                 None
             }
+        }
+    }
+
+    /// The nodes of a larger cluster do not wait, because they restore a reverted disk from each other.
+    async fn wait_for_comparison(&self, state: &ClusterState) {
+        let has_target = state.known_target(TargetRole::First) != Ok(None);
+        if state.nodes().len() > 1 || !has_target {
+            return;
+        }
+        let is_pending = |archive: Arc<Archive>| !archive.has_compared_targets();
+        while self.archive.get().is_some_and(is_pending) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

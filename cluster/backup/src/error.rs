@@ -42,6 +42,12 @@ pub enum BackupError {
     /// This cluster owns the repository as soon as it has moved above the timelines in it.
     #[error("the backup target has history that this cluster lacks, so the database is moving to a higher timeline")]
     UnfinishedClaim,
+    /// The cluster has gone back in time, and must not change its backups until an operator decides.
+    #[error(
+        "the backup target has newer writes than this cluster, which is therefore held. To keep them, stop all nodes \
+         and run `conclave backup restore`. To give them up, run `conclave backup claim --discard-archived-writes`"
+    )]
+    Reverted,
     /// The `backup.target` setting is invalid, or does not lead to the cluster's target.
     #[error("backup.target {target:?}: {reason}")]
     Target {
@@ -129,7 +135,7 @@ pub enum BackupError {
 impl BackupError {
     /// Returns whether the repository works, but this cluster may not write to it yet.
     pub(crate) fn awaits_claim(&self) -> bool {
-        matches!(self, Self::Claimed { .. } | Self::UnfinishedClaim)
+        matches!(self, Self::Claimed { .. } | Self::UnfinishedClaim | Self::Reverted)
     }
 
     pub(crate) fn other(error: impl std::fmt::Display) -> Self {

@@ -37,6 +37,7 @@ mod repository;
 mod restore;
 mod retention;
 mod retention_policy;
+mod revert;
 mod schedule;
 mod scheduler;
 mod scratch;

@@ -5,11 +5,13 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use conclave_cluster_state::database::Lsn;
 use conclave_postgres::LocalServer;
 use tokio_postgres::Client;
 
 use crate::divergence::Divergence;
 use crate::session::{flush_position, segment_size, system_id_and_timeline};
+use crate::stopped_wal::{RestorableEnd, restorable_end};
 use crate::takeover::move_above;
 use crate::wal::{History, Segment, SegmentSize, history_name};
 use crate::wal_archiver::read_segment;
@@ -66,7 +68,7 @@ impl LocalWal {
 ///
 /// # Errors
 /// [`BackupError::Claimed`] if the target is another cluster's, and [`BackupError::UnfinishedClaim`] until the database
-/// has moved above history that it lacks.
+/// has moved above history that it lacks. [`BackupError::Reverted`] if that needs an operator's consent.
 pub(crate) async fn open(
     options: &ArchiveOptions,
     repository: BackupRepository,
@@ -80,9 +82,10 @@ pub(crate) async fn open(
         .await?;
     let history = wal.history(&repository, &system_id, timeline).await?;
     let contents = repository.listing(&system_id).await?;
+    let flushed = flush_position(client).await?;
     let divergence = Divergence {
         history: &history,
-        flushed: flush_position(client).await?,
+        flushed,
         contents: &contents,
     };
     let archive = OpenArchive {
@@ -98,7 +101,9 @@ pub(crate) async fn open(
         || archive.has_other_history(&contents, wal).await?
         || archive.has_other_wal(wal).await?
     {
-        move_above(options, &archive.repository, &archive.system_id, timeline).await?;
+        let gives_up_writes = archive.has_newer_writes(wal, flushed).await?;
+        let repository = &archive.repository;
+        move_above(options, repository, &archive.system_id, timeline, gives_up_writes).await?;
         return Err(BackupError::UnfinishedClaim);
     }
     archive.add_histories(&contents, wal).await?;
@@ -106,6 +111,26 @@ pub(crate) async fn open(
 }
 
 impl OpenArchive {
+    /// Returns whether a restore would give writes that the primary lacks. An unused timeline or a damaged segment also
+    /// makes the primary move, but it loses nothing.
+    async fn has_newer_writes(&self, wal: &LocalWal, flushed: Lsn) -> Result<bool, BackupError> {
+        let inventory = self.repository.contents(&self.system_id).await?.inventory;
+        let segment = match restorable_end(&inventory, &self.history) {
+            None => return Ok(false),
+            Some(RestorableEnd::LaterTimeline) => return Ok(true),
+            Some(RestorableEnd::Backup(_, end)) => return Ok(end > flushed),
+            Some(RestorableEnd::Segment(segment)) if segment.end() > flushed => return Ok(true),
+            Some(RestorableEnd::Segment(segment)) => segment,
+        };
+        let Some(own) = read_segment(wal.path(), segment).await? else {
+            return Ok(false);
+        };
+        match self.repository.segment(&self.system_id, segment).await {
+            Err(BackupError::Damaged { .. }) => Ok(false),
+            stored => Ok(stored? != own),
+        }
+    }
+
     /// Returns whether the target uses one of the primary's timeline numbers for another branch. A history file repeats
     /// those of its ancestors, so the highest one decides.
     async fn has_other_history(&self, contents: &RepositoryContents, wal: &LocalWal) -> Result<bool, BackupError> {

@@ -1,6 +1,6 @@
 //! Decides what the claim in a target means for this cluster. This module does no I/O.
 
-use conclave_cluster_state::backup::Unclaimed;
+use conclave_cluster_state::backup::{Unclaimed, consent_to_discard};
 use conclave_cluster_state::settings::{CLAIM_EPOCH, FORMER_INCARNATIONS, RESTORE_HOLD, SettingError, UNCLAIMED};
 use conclave_cluster_state::{ClusterState, Command};
 use conclave_consensus::is_former_incarnation;
@@ -49,9 +49,11 @@ pub(crate) fn commands(state: &ClusterState, claim: &Claim, owner: &str) -> Resu
     if claim.owner == owner {
         let hold = state.setting(&RESTORE_HOLD)?;
         let ends_hold = hold.is_some_and(|hold| claim.released_hold == Some(hold.id));
-        if state.is_copy() && (claim.is_explicit || ends_hold) {
-            commands.push(UNCLAIMED.clear());
+        let ends_copy = state.is_copy() && (claim.is_explicit || ends_hold);
+        if ends_copy || ends_hold && state.is_reverted() {
+            commands.extend(consent_to_discard());
         }
+        commands.extend(ends_copy.then(|| UNCLAIMED.clear()));
         commands.extend(ends_hold.then(|| RESTORE_HOLD.clear()));
         // From now on, a claim under a former name is an operator's decision for the other nodes.
         let former_names = state.setting(&FORMER_INCARNATIONS)?;

@@ -130,6 +130,10 @@ impl Scheduler {
             Err(error) if error.awaits_claim() => return Ok(()),
             checked => checked?,
         }
+        // A backup or pruning would prefer this cluster's data to the newer writes in the target.
+        if self.options.consensus.state().borrow().is_reverted() {
+            return Ok(());
+        }
         // The monitor reports a twin of this cluster. Pruning would keep the twin's backups instead of this cluster's.
         if self.backups.borrow().details.error.is_some() {
             return Ok(());

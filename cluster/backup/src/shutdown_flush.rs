@@ -41,7 +41,8 @@ impl ShutdownFlush {
 
 impl TargetFlush {
     async fn run(&self) -> Result<(), BackupError> {
-        if self.options.database.serving_epoch().is_none() {
+        let is_reverted = self.options.consensus.state().borrow().is_reverted();
+        if self.options.database.serving_epoch().is_none() || is_reverted {
             return Ok(());
         }
         self.is_stopping.send_replace(true);

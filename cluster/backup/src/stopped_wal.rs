@@ -14,7 +14,7 @@ const PAGE_ADDRESS: std::ops::Range<usize> = 8..16;
 
 /// The last WAL that a restore reaches, apart from a branch that the node's later timeline has abandoned.
 #[derive(Debug, PartialEq, Eq)]
-enum RestorableEnd {
+pub(crate) enum RestorableEnd {
     /// It is on a timeline that began after the node's.
     LaterTimeline,
     /// It is an archived segment of the node's history.
@@ -24,7 +24,7 @@ enum RestorableEnd {
 }
 
 /// Returns `None` if nothing can be restored that the node's history continues or lacks.
-fn restorable_end(inventory: &Inventory, own: &History) -> Option<RestorableEnd> {
+pub(crate) fn restorable_end(inventory: &Inventory, own: &History) -> Option<RestorableEnd> {
     let backup = inventory.current_backup()?;
     let (timeline, until) = inventory.wal_coverage(backup);
     let restored = inventory.history(timeline);

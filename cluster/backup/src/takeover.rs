@@ -11,7 +11,7 @@ use conclave_cluster_state::{ClusterState, Command};
 use jiff::Timestamp;
 
 use crate::plan::Inventory;
-use crate::{ArchiveOptions, BackupError, BackupRepository};
+use crate::{ArchiveOptions, BackupError, BackupRepository, revert};
 
 /// The cluster that claims a repository.
 #[derive(Debug, Clone, Copy)]
@@ -45,18 +45,22 @@ impl Claimant<'_> {
 
 fn newer_writes(inventory: &Inventory, origin: Option<&RestoreOrigin>) -> Option<NewerWrites> {
     let current = inventory.history(inventory.last_timeline());
-    let last = current.last_of(&inventory.segments)?;
+    let last_segment = current.last_of(&inventory.segments);
+    let segment_end = last_segment.map(|segment| (segment.timeline, segment.end()));
+    // The first backup on a new timeline can be complete before that timeline's first segment.
+    let backups = inventory.backups.values();
+    let backup_ends = backups.map(|backup| (backup.timeline, backup.end_lsn));
+    let current_backup_ends = backup_ends.filter(|(timeline, end)| current.contains(*timeline, *end));
+    let (timeline, end) = current_backup_ends.chain(segment_end).max()?;
     if let Some(origin) = origin
-        && last.end() <= origin.wal_until
-        && inventory
-            .history(origin.source_timeline)
-            .contains(last.timeline, last.end())
+        && end <= origin.wal_until
+        && inventory.history(origin.source_timeline).contains(timeline, end)
     {
         return None;
     }
     Some(NewerWrites {
-        timeline: last.timeline,
-        until: inventory.ranges.get(&last.timeline).map(|range| range.until),
+        timeline,
+        until: inventory.ranges.get(&timeline).map(|range| range.until),
     })
 }
 
@@ -95,12 +99,14 @@ impl BackupRepository {
     }
 }
 
-/// Claims this cluster's own repository again, because it has history that the primary of `timeline` lacks.
+/// Claims this cluster's own repository again, because it has history that the primary of `timeline` lacks. If that
+/// would give up writes, the cluster is held instead, unless an operator has consented.
 pub(crate) async fn move_above(
     options: &ArchiveOptions,
     repository: &BackupRepository,
     system_id: &str,
     timeline: u32,
+    gives_up_writes: bool,
 ) -> Result<(), BackupError> {
     // A deposed primary also finds a higher timeline, but Raft has then allocated it before it was archived.
     let state = options.consensus.linearizable().await?;
@@ -112,6 +118,9 @@ pub(crate) async fn move_above(
     let Some(mut claim) = claim.filter(|claim| is_current && claim.owner == owner) else {
         return Ok(());
     };
+    if gives_up_writes && !revert::has_consent(options, &state) {
+        return Err(revert::hold(options, &state).await);
+    }
     tracing::warn!(
         timeline,
         "the backup target has history that this cluster lacks; moving above it and creating a backup"
@@ -163,7 +172,7 @@ pub(crate) async fn continue_claim(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::tests::{lsn, segments};
+    use crate::plan::tests::{backup, lsn, segments};
     use crate::wal::History;
 
     #[test]
@@ -192,5 +201,9 @@ mod tests {
             .histories
             .insert(2, History::parse(2, "1\t0/200100\trestored\n"));
         assert_eq!(newer_timeline(&inventory), Some(2));
+
+        inventory.segments = segments(&[(1, 1..5)]);
+        inventory.backups = [backup("a", 2, 2, 100)].into();
+        assert_eq!(newer_timeline(&inventory), Some(2), "only a backup has the writes");
     }
 }

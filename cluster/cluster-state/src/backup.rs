@@ -15,6 +15,7 @@ pub struct TargetSettings {
     pub verification: Setting<BackupVerification>,
     pub prune_error: Setting<String>,
     pub cleanup: Setting<BackupCleanup>,
+    pub discard_consent: Setting<bool>,
 }
 
 impl TargetSettings {
@@ -25,8 +26,15 @@ impl TargetSettings {
             verification: role.pick(settings::BACKUP_VERIFICATION, settings::SECOND_VERIFICATION),
             prune_error: role.pick(settings::BACKUP_PRUNE_ERROR, settings::SECOND_PRUNE_ERROR),
             cleanup: role.pick(settings::BACKUP_CLEANUP, settings::SECOND_CLEANUP),
+            discard_consent: role.pick(settings::DISCARD_CONSENT, settings::SECOND_DISCARD_CONSENT),
         }
     }
+}
+
+/// Returns the commands that record an operator's decision to continue with this cluster's data. Without them, a
+/// cluster that finds newer writes in a target is held.
+pub fn consent_to_discard() -> [crate::Command; 2] {
+    TargetRole::ALL.map(|role| TargetSettings::of(role).discard_consent.put(&true))
 }
 
 /// The cluster's backup target. A node writes only to a target that matches this.
@@ -108,10 +116,11 @@ pub struct RestoreOrigin {
     pub system_id: String,
     /// The archived timeline that the restore followed.
     pub source_timeline: u32,
-    /// The end of the archived WAL that the restore used.
+    /// The end of the archived WAL that the restore used. It is zero for an external database.
     pub wal_until: Lsn,
+    /// For an external database, this is the time of the restored files.
     pub last_commit: Option<Timestamp>,
-    /// The timeline that the restore began.
+    /// The timeline that the restore began. It is zero for an external database.
     pub new_timeline: u32,
 }
 

@@ -9,6 +9,8 @@ use crate::settings::{RESTORE_HOLD, UNCLAIMED};
 
 /// The start of the ID of a [`Hold::ForeignSnapshot`].
 const SNAPSHOT_PREFIX: &str = "snapshot-";
+/// The start of the ID of a [`Hold::Reverted`].
+const REVERT_PREFIX: &str = "revert-";
 
 /// The reason why a cluster starts no work automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,12 +23,36 @@ pub enum Hold {
     ForeignSnapshot,
     /// Another cluster has taken this one's claim. Not even a user's execution starts, and only a claim ends the hold.
     Superseded,
+    /// A backup target has later writes of this cluster, whose disks have gone back in time. Nothing starts or is
+    /// archived, and only a restore or a claim ends the hold.
+    Reverted,
 }
 
 impl Hold {
     /// Returns whether another cluster has the claim, so that users must not be sent to this one.
     pub fn is_claimed_elsewhere(self) -> bool {
         matches!(self, Self::RestoredCopy | Self::Superseded)
+    }
+
+    /// Returns whether the cluster must not write to its targets, so that outdated backups are no separate problem.
+    pub fn stops_backups(self) -> bool {
+        self.is_claimed_elsewhere() || self == Self::Reverted
+    }
+
+    /// Returns the error for a client's write, if the cluster is read-only. Its data is outdated then, and the usual
+    /// remedy deletes it.
+    pub fn read_only_reason(self) -> Option<&'static str> {
+        match self {
+            Self::Superseded => Some(
+                "this cluster is read-only, because another cluster has claimed its backups and taken its place. Send \
+                 the request to that cluster; `conclave status` has the details",
+            ),
+            Self::Reverted => Some(
+                "this cluster is read-only, because its backup target has newer writes than its disks. An operator \
+                 must restore or discard those; `conclave status` has the details",
+            ),
+            Self::Restored | Self::RestoredCopy | Self::ForeignSnapshot => None,
+        }
     }
 }
 
@@ -37,6 +63,18 @@ impl RestoreHold {
             id: format!("{SNAPSHOT_PREFIX}{execution}"),
             since,
         }
+    }
+
+    /// Returns the hold of a cluster that has found its own later writes in a target. `id` must be random.
+    pub fn after_revert(id: Uuid, since: Timestamp) -> Self {
+        Self {
+            id: format!("{REVERT_PREFIX}{id}"),
+            since,
+        }
+    }
+
+    pub fn is_after_revert(&self) -> bool {
+        self.id.starts_with(REVERT_PREFIX)
     }
 }
 
@@ -49,6 +87,7 @@ impl ClusterState {
         match self.setting(&RESTORE_HOLD) {
             Ok(None) => None,
             _ if self.is_copy() => Some(Hold::RestoredCopy),
+            Ok(Some(hold)) if hold.is_after_revert() => Some(Hold::Reverted),
             Ok(Some(hold)) if hold.id.starts_with(SNAPSHOT_PREFIX) => Some(Hold::ForeignSnapshot),
             _ => Some(Hold::Restored),
         }
@@ -60,6 +99,15 @@ impl ClusterState {
 
     pub fn is_superseded(&self) -> bool {
         self.hold() == Some(Hold::Superseded)
+    }
+
+    pub fn is_reverted(&self) -> bool {
+        self.hold() == Some(Hold::Reverted)
+    }
+
+    /// Returns the result of [`Hold::read_only_reason`] for the current hold.
+    pub fn read_only_reason(&self) -> Option<&'static str> {
+        self.hold()?.read_only_reason()
     }
 
     /// Returns whether another cluster with the same identity may be the production one. A copy stays one after its
@@ -99,6 +147,7 @@ mod tests {
             since: Timestamp::UNIX_EPOCH,
         };
         let snapshot = RestoreHold::after_snapshot(Uuid::nil(), Timestamp::UNIX_EPOCH);
+        let revert = RestoreHold::after_revert(Uuid::nil(), Timestamp::UNIX_EPOCH);
         let copy = Some(Unclaimed::Restored);
         let superseded = Some(Unclaimed::Superseded);
         for (stored, unclaimed, hold, is_production) in [
@@ -110,6 +159,8 @@ mod tests {
             (Some(&restore), superseded, Some(Hold::Superseded), false),
             (Some(&snapshot), None, Some(Hold::ForeignSnapshot), true),
             (Some(&snapshot), copy, Some(Hold::RestoredCopy), false),
+            (Some(&revert), None, Some(Hold::Reverted), false),
+            (Some(&revert), superseded, Some(Hold::Superseded), false),
         ] {
             let state = state_with(stored, unclaimed);
             let actual = (state.hold(), state.acts_as_production());

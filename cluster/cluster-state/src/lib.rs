@@ -48,5 +48,5 @@ pub use predecessor::{JoinDelay, JoiningMachine};
 pub use proposal::{Command, Proposal, Rejection, RequestId, Response};
 pub use quorum::Quorum;
 pub use state::{ClusterIdentity, ClusterState};
-pub use tokens::{JoinAttempt, JoinToken, StoredReusableToken, TokenId};
+pub use tokens::{JoinAttempt, JoinLock, JoinToken, StoredReusableToken, TokenId};
 pub use versions::UNVERSIONED;

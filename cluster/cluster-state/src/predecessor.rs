@@ -21,8 +21,8 @@ pub struct JoiningMachine<'a> {
     pub planned_nodes: Option<usize>,
     /// How long a node at another address must have been down, because it may only be rebooting.
     pub replace_after: SignedDuration,
-    /// The members that have just responded to the machine or to the admitting member. The leader also declares a node
-    /// down that runs behind a partition.
+    /// The members that have just responded to the machine or to another member. The leader also declares a node down
+    /// that runs behind a partition.
     pub responding: BTreeSet<NodeId>,
 }
 
@@ -60,8 +60,9 @@ impl JoiningMachine<'_> {
         let has_address = |node: &&NodeRecord| node.address == self.address && node.ports.peer == self.peer_port;
         let named = self.replaces.and_then(|id| state.nodes().get(&id));
         if let Some(old) = named.or_else(|| nodes.iter().copied().find(has_address)) {
-            if self.is_running(old) {
-                return Err(JoinDelay::Running(old.name.clone()));
+            self.check_down(old)?;
+            if !has_address(&old) {
+                self.check_silence(old, now)?;
             }
             return Ok(Some(old));
         }
@@ -89,19 +90,29 @@ impl JoiningMachine<'_> {
         old: &'a NodeRecord,
         now: Timestamp,
     ) -> Result<&'a NodeRecord, JoinDelay> {
-        let name = old.name.clone();
-        if self.is_running(old) {
-            return Err(JoinDelay::Running(name));
-        }
+        self.check_down(old)?;
         if is_drained(state, old) {
-            return Err(JoinDelay::Drained(name));
+            return Err(JoinDelay::Drained(old.name.clone()));
         }
+        self.check_silence(old, now)?;
+        Ok(old)
+    }
+
+    fn check_down(&self, old: &NodeRecord) -> Result<(), JoinDelay> {
+        if self.is_running(old) {
+            return Err(JoinDelay::Running(old.name.clone()));
+        }
+        Ok(())
+    }
+
+    fn check_silence(&self, old: &NodeRecord, now: Timestamp) -> Result<(), JoinDelay> {
         let down_since = old.down_since.unwrap_or(now);
         let until = down_since.checked_add(self.replace_after).unwrap_or(Timestamp::MAX);
         if now < until {
+            let name = old.name.clone();
             return Err(JoinDelay::RecentlyDown { name, until });
         }
-        Ok(old)
+        Ok(())
     }
 }
 
@@ -195,6 +206,16 @@ mod tests {
             let decision = decide(&state, &machine, 999);
             assert!(decision.starts_with(expected), "{name} at {address}: {decision}");
         }
+    }
+
+    #[test]
+    fn named_predecessor_at_another_address_must_have_been_silent_long_enough() {
+        let machine = JoiningMachine {
+            replaces: Some(NodeId(2)),
+            ..machine("new", "new", None)
+        };
+        assert!(decide(&cluster(), &machine, 319).starts_with("node2 may only be rebooting"));
+        assert_eq!(decide(&cluster(), &machine, 320), "replaces node2");
     }
 
     #[test]

@@ -23,7 +23,7 @@ use crate::database_identity::{DatabaseAcceptance, DatabaseToken};
 use crate::origin::RecordedRequest;
 use crate::planned::{PlannedStop, PlannedSwitchover, PlannedTransfer};
 use crate::{
-    ClientFacingCa, ClusterState, Command, JoinAttempt, MemberGeneration, NodeCondition, NodeId, NodeMove,
+    ClientFacingCa, ClusterState, Command, JoinAttempt, JoinLock, MemberGeneration, NodeCondition, NodeId, NodeMove,
     StoredReusableToken,
 };
 
@@ -49,6 +49,8 @@ pub const NODE_NETWORKS: SettingFamily<BTreeMap<String, String>> = SettingFamily
 pub const NODE_MAC_ADDRESSES: SettingFamily<BTreeSet<String>> = SettingFamily::new("virtual_ip.mac_addresses.");
 /// The latest join request with a valid token, by node name.
 pub const JOIN_ATTEMPT: SettingFamily<JoinAttempt> = SettingFamily::new("history.join_attempt.");
+/// The latest join with a reusable token that was allowed to change the members.
+pub const JOIN_LOCK: Setting<JoinLock> = Setting::new("history.join_lock");
 /// The reusable join tokens, by ID. A revoked one stays as null.
 pub const REUSABLE_TOKEN: SettingFamily<StoredReusableToken> = SettingFamily::new("join_token.");
 /// Whether each node has yet to copy the files after its join.
@@ -127,6 +129,10 @@ pub const SECOND_VERIFICATION: Setting<BackupVerification> = Setting::new("backu
 pub const SECOND_PRUNE_ERROR: Setting<String> = Setting::new("backup.status.second.prune_error");
 /// The latest request to remove archived files from the second target, with its outcome.
 pub const SECOND_CLEANUP: Setting<BackupCleanup> = Setting::new("backup.status.second.cleanup");
+/// Whether an operator has given up the writes that only the first target has. It ends when the cluster archives there.
+pub const DISCARD_CONSENT: Setting<bool> = Setting::new("backup.status.discard_consent");
+/// The same consent for the second target.
+pub const SECOND_DISCARD_CONSENT: Setting<bool> = Setting::new("backup.status.second.discard_consent");
 /// The highest epoch of a claim that the cluster has seen in any backup target.
 pub const CLAIM_EPOCH: Setting<i64> = Setting::new("backup.claim_epoch");
 /// The point from which the database was last restored.
@@ -413,6 +419,8 @@ impl ClusterState {
             self.setting(&SECOND_VERIFICATION).err(),
             self.setting(&SECOND_PRUNE_ERROR).err(),
             self.setting(&SECOND_CLEANUP).err(),
+            self.setting(&DISCARD_CONSENT).err(),
+            self.setting(&SECOND_DISCARD_CONSENT).err(),
             self.setting(&CLAIM_EPOCH).err(),
             self.setting(&RESTORE_ORIGIN).err(),
             self.setting(&RESTORE_HOLD).err(),

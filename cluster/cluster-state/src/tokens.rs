@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::settings::{JOIN_ATTEMPT, NODE_RETENTION, REUSABLE_TOKEN, SettingError};
+use crate::settings::{JOIN_ATTEMPT, JOIN_LOCK, NODE_RETENTION, REUSABLE_TOKEN, SettingError};
 use crate::{ClusterState, NodeId, NodeRecord};
 
 /// The first cluster version in which every node has recorded its start.
@@ -58,7 +58,26 @@ pub struct JoinAttempt {
     pub expires_at: jiff::Timestamp,
 }
 
+/// Lets one machine with a reusable token join at a time, so that its decision about the members stays valid until it
+/// is registered. The registration uses up the ticket, and so releases the lock in the same step.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinLock {
+    pub ticket: TokenId,
+    pub node_name: String,
+    /// From this time on, another join may revoke the ticket.
+    pub until: jiff::Timestamp,
+}
+
 impl ClusterState {
+    /// Returns the lock of a join that may still register its node.
+    ///
+    /// # Errors
+    /// Fails if the lock cannot be decoded.
+    pub fn join_lock(&self) -> Result<Option<JoinLock>, SettingError> {
+        let lock = self.setting(&JOIN_LOCK)?;
+        Ok(lock.filter(|lock| self.tokens().contains_key(&lock.ticket)))
+    }
+
     /// Returns the reusable join tokens that have not been revoked, by ID.
     ///
     /// # Errors

@@ -20,8 +20,7 @@ const CHECKS: [(CauseCode, Check); 7] = [
 
 pub(crate) fn backup_problems(status: &ClusterStatus, hold: Option<Hold>) -> Vec<Cause> {
     let mut problems = Vec::from_iter(hold_problem(hold, status.unclaimed));
-    if hold.is_some_and(Hold::is_claimed_elsewhere) {
-        // The backups are the responsibility of the cluster that has the claim.
+    if hold.is_some_and(Hold::stops_backups) {
         return problems;
     }
     for role in TargetRole::ALL {
@@ -64,8 +63,14 @@ fn hold_problem(hold: Option<Hold>, is_copy: bool) -> Option<Cause> {
         ),
         Some(Hold::Superseded) => (
             CauseCode::ClusterUnclaimed,
-            "another cluster has claimed this one's backups, so this cluster is held: it runs no work, and leaves the \
-             users, the virtual IP and the agents to the other cluster",
+            "another cluster has claimed this one's backups, so this cluster is held: it is read-only, runs no work, \
+             and leaves the users, the virtual IP and the agents to the other cluster",
+        ),
+        Some(Hold::Reverted) => (
+            CauseCode::RestoreHeld,
+            "the backup target has newer writes than this cluster, whose disks have gone back in time, so it is held \
+             and read-only. To keep those writes, stop all nodes and run `conclave backup restore`. To give them up, \
+             run `conclave backup claim --discard-archived-writes`",
         ),
         None if is_copy => (
             CauseCode::ClusterUnclaimed,

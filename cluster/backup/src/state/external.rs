@@ -10,11 +10,12 @@ use conclave_cluster_state::database::Lsn;
 use conclave_cluster_state::settings::BACKUP_TIMELINE;
 use jiff::Timestamp;
 
+use super::outdated::count_outdated;
 use super::record::RecordName;
 use super::replay::Snapshot;
 use super::selection::{RestorePoint, Selection, select};
 use crate::wal::History;
-use crate::{ArchiveOptions, BackupError, BackupRepository};
+use crate::{ArchiveOptions, BackupError, BackupRepository, revert};
 
 /// The timeline of a leader that has not reserved one yet.
 pub(super) const NO_TIMELINE: u32 = 0;
@@ -37,7 +38,16 @@ pub(super) async fn reserve_timeline(
         return Err(BackupError::other("this node is no longer the leader"));
     };
     let state = options.consensus.linearizable().await?;
-    let timeline = state.setting_or_default(&BACKUP_TIMELINE).max(highest_archived) + 1;
+    let highest_reserved = state.setting_or_default(&BACKUP_TIMELINE);
+    // Raft stores each timeline before it is used, so a higher one shows that the state has gone back in time.
+    let has_gone_back = highest_archived > highest_reserved;
+    if !revert::has_consent(options, &state) {
+        let lacks_files = has_gone_back && count_outdated(repository, system_id, &state).await? > 0;
+        if lacks_files || state.is_reverted() {
+            return Err(revert::hold(options, &state).await);
+        }
+    }
+    let timeline = highest_reserved.max(highest_archived) + 1;
     let command = BACKUP_TIMELINE.put(&timeline);
     options
         .consensus

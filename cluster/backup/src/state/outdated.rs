@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use conclave_cluster_state::ClusterState;
+use conclave_cluster_state::settings::RESTORE_ORIGIN;
 
 use super::external::select_by_time;
 use super::record::Change;
@@ -70,7 +71,10 @@ pub async fn count_outdated(
     // A recovery point enters the Raft log after every change that it includes.
     let role = repository.id().and_then(|id| state.target_role(id));
     let recovery_point = role.and_then(|role| state.backup_progress(role)?.recovery_point);
-    let reached = recovery_point.map(|point| point.time);
+    // A restored cluster has no recovery point until it has archived.
+    let origin = state.setting(&RESTORE_ORIGIN).map_err(BackupError::other)?;
+    let restored_until = origin.and_then(|origin| origin.last_commit);
+    let reached = recovery_point.map(|point| point.time).or(restored_until);
     let records = repository.records(system_id).await?;
     let until_reached = reached.and_then(|time| select_by_time(&records, Some(time)));
     let (earlier, _) = replay(repository, system_id, until_reached).await?;

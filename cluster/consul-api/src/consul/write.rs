@@ -41,6 +41,14 @@ impl Api {
         if !request.caller.may_propose(self.state().consul(), &command) {
             return Err(ApiError::PermissionDenied);
         }
+        // Sessions and checks only describe running clients, and a client must still be able to give up its locks.
+        let changes_keys = matches!(
+            command,
+            ConsulCommand::Kv(_) | ConsulCommand::Txn(_) | ConsulCommand::Restore(_)
+        );
+        if changes_keys && let Some(reason) = self.state().read_only_reason() {
+            return Err(ApiError::Failed(reason.into()));
+        }
         let command = Command::Consul(command);
         let kind = WriteKind::from_command(&command);
         let started = Instant::now();

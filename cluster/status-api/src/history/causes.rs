@@ -128,7 +128,7 @@ impl Changes<'_> {
             CauseCode::MembershipChange => self.summary.membership_origin.clone(),
             CauseCode::RestoreHeld if has_ended => of_setting(RESTORE_HOLD.key()),
             CauseCode::ClusterUnclaimed if has_ended => of_setting(UNCLAIMED.key()),
-            CauseCode::RestoreHeld | CauseCode::ClusterUnclaimed if !self.state.is_superseded() => {
+            CauseCode::RestoreHeld | CauseCode::ClusterUnclaimed if self.state.read_only_reason().is_none() => {
                 self.restore_origin()
             }
             _ => None,

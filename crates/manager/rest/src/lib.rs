@@ -26,6 +26,7 @@ mod list_filter;
 mod maintenance;
 mod object;
 mod openapi;
+mod read_only;
 mod reply;
 mod request_memory;
 mod reserved_body;
@@ -52,6 +53,7 @@ pub use audit_subject::AuditOwner;
 pub use error::{HealthVerdict, Overloaded, panic_response};
 pub use list_cache::ListCache;
 pub use openapi::openapi;
+pub use read_only::guard_file_server;
 pub use route_table::{Access, Route};
 pub use routes::metrics::influxdb_router;
 pub use stale_reads::Confirmation;
@@ -80,6 +82,7 @@ pub fn router(state: RestState) -> Router {
     let router = router
         .fallback(legacy::redirect_unversioned)
         .method_not_allowed_fallback(unsupported::wrong_method)
+        .layer(from_fn_with_state(state.clone(), read_only::reject_writes))
         .layer(map_response(error::convert_to_json))
         .layer(map_response(bigint::expand_big_integers))
         .layer(from_fn(retry::retry_reads))

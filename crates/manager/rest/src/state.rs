@@ -25,6 +25,8 @@ pub struct RestParts {
     pub metrics: Arc<conclave_metrics::Metrics>,
     /// Whether `GET /status` returns 400 on all nodes except the leader, as in Cloudify 4.x.
     pub active_only: conclave_runtime::Live<bool>,
+    /// The error for writes, while the cluster is read-only.
+    pub read_only_reason: conclave_runtime::Live<Option<&'static str>>,
     /// Owns the tasks of write requests, which outlive a client that disconnects.
     pub tasks: conclave_runtime::Tasks,
     /// Shutdown signal that ends streaming responses.

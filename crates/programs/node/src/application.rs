@@ -19,7 +19,7 @@ use conclave_net::NodeIdentity;
 use conclave_operations::Sandboxes;
 use conclave_plugins::PluginEnvironments;
 use conclave_rest::RestParts;
-use conclave_runtime::Tasks;
+use conclave_runtime::{Live, Tasks};
 use conclave_secrets::Secrets;
 use conclave_services::{ClusterView, Services};
 use conclave_snapshots::{SnapshotOptions, Snapshots};
@@ -61,6 +61,7 @@ pub(crate) struct ClusterInputs<'a> {
     pub(crate) virtual_ip_name: watch::Receiver<Option<String>>,
     pub(crate) is_copy: watch::Receiver<bool>,
     pub(crate) may_run_work: watch::Receiver<bool>,
+    pub(crate) read_only_reason: Live<Option<&'static str>>,
     /// Lists the directories that keep committed Raft entries which the cluster has lost.
     pub(crate) lost_entry_dirs: &'a (dyn Fn() -> Vec<String> + Sync),
 }
@@ -76,6 +77,7 @@ pub(crate) enum WorkerStart<'a> {
 pub(crate) struct Application {
     state_log: SharedStateLog,
     live_managers: watch::Receiver<Vec<String>>,
+    read_only_reason: Live<Option<&'static str>>,
     pub(crate) agent_manager: Arc<AgentManager>,
     environments: PluginEnvironments,
     pub(crate) workdirs: Workdirs,
@@ -156,6 +158,7 @@ impl Application {
         Ok(Self {
             state_log: cluster.state_log,
             live_managers: cluster.live_managers,
+            read_only_reason: cluster.read_only_reason,
             agent_manager,
             environments,
             workdirs,
@@ -291,12 +294,14 @@ pub(crate) fn start_api(
         active_only: inputs
             .settings
             .live(|config| config.status_contract == StatusContract::ActiveOnly),
+        read_only_reason: application.read_only_reason.clone(),
         tasks: tasks.clone(),
         shutdown: tasks.shutdown(),
     });
     state.services.start_cleanup(&state.tasks);
     state.services.start_plugins_update_job(&state.tasks);
     state.audit.start(inputs.schema, tasks);
+    let file_server = conclave_rest::guard_file_server(file_server, state.clone());
     let file_server = conclave_rest::audit_file_server(file_server, state.clone());
     let router = conclave_rest::router(state.clone()).merge(conclave_rest::traced(file_server));
     Ok(Api { state, router })

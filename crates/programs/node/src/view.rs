@@ -399,7 +399,12 @@ pub(crate) fn is_copy(consensus: &Consensus, tasks: &Tasks) -> watch::Receiver<b
     derive("ownership of the cluster", consensus, tasks, ClusterState::is_copy)
 }
 
-/// Returns whether this node knows that no other cluster has taken this one's place.
+pub(crate) fn read_only_reason(consensus: &Consensus) -> Live<Option<&'static str>> {
+    let state = consensus.state();
+    Live::new(move || state.borrow().read_only_reason())
+}
+
+/// Returns whether this node knows that neither another cluster nor a backup target has newer data than this cluster.
 pub(crate) fn may_run_work(
     consensus: &Consensus,
     mut is_claim_checked: watch::Receiver<bool>,
@@ -411,8 +416,8 @@ pub(crate) fn may_run_work(
         loop {
             // The flag comes first, because the state shows the result only once the flag is set.
             let is_checked = *is_claim_checked.borrow_and_update();
-            let is_superseded = state.borrow_and_update().is_superseded();
-            let is_allowed = is_checked && !is_superseded;
+            let is_read_only = state.borrow_and_update().read_only_reason().is_some();
+            let is_allowed = is_checked && !is_read_only;
             publish.send_if_modified(|old| std::mem::replace(old, is_allowed) != is_allowed);
             tokio::select! {
                 () = job::changed(&mut is_claim_checked) => {}

@@ -5,8 +5,9 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_backup::state::{self, FilesAtTime, Snapshot};
-use conclave_cluster_state::backup::external_archive_id;
-use conclave_cluster_state::settings::DATABASE_LINEAGE;
+use conclave_cluster_state::backup::{RestoreOrigin, external_archive_id};
+use conclave_cluster_state::database::Lsn;
+use conclave_cluster_state::settings::{DATABASE_LINEAGE, RESTORE_ORIGIN};
 use conclave_config::{ExternalDatabaseSection, NodeConfig};
 use conclave_consensus::{MemberResponses, RecoveredCluster, StoppedNode};
 use conclave_database_identity::FilePlan;
@@ -23,6 +24,7 @@ pub(crate) struct ExternalDatabase {
     cluster_id: String,
     connection: ExternalConnection,
     archived: FilesAtTime,
+    origin: RestoreOrigin,
     quarantined: Vec<String>,
 }
 
@@ -175,6 +177,14 @@ impl Database for ExternalDatabase {
              node, and do not run `conclave cluster init` there"
         );
         let archived = read_archive(restore, &system_id).await?;
+        let origin = RestoreOrigin {
+            target_id: restore.repository.id().map(str::to_owned),
+            system_id: system_id.clone(),
+            source_timeline: archived.timeline,
+            wal_until: Lsn(0),
+            last_commit: Some(archived.reached),
+            new_timeline: 0,
+        };
         let source = Source {
             system_id,
             timeline: archived.timeline,
@@ -183,6 +193,7 @@ impl Database for ExternalDatabase {
             cluster_id,
             connection,
             archived,
+            origin,
             quarantined: Vec::new(),
         };
         Ok((database, source))
@@ -242,7 +253,12 @@ impl Database for ExternalDatabase {
         })
     }
 
-    async fn commit(self, config: &NodeConfig, stopped: StoppedNode) -> Result<(RecoveredCluster, DatabaseOutcome)> {
+    async fn commit(
+        self,
+        config: &NodeConfig,
+        mut stopped: StoppedNode,
+    ) -> Result<(RecoveredCluster, DatabaseOutcome)> {
+        stopped.apply(RESTORE_ORIGIN.put(&self.origin))?;
         let cluster = store(config, &self.connection, stopped).await?;
         let outcome = ExternalOutcome {
             files_until: self.archived.reached,

@@ -15,6 +15,12 @@ use crate::target::{configured_target, later_database};
 /// A request to an unreachable S3 store is retried for much longer than an operator can wait during an outage.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Limits the time in which a target is read for a comparison.
+pub(crate) async fn read_in_time<T>(reading: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = tokio::time::timeout(COMPARISON_TIMEOUT, reading).await;
+    result.with_context(|| format!("reading the target took more than {COMPARISON_TIMEOUT:?}"))?
+}
+
 /// The result of comparing a stopped node with its backup target.
 pub enum Comparison {
     /// The cluster has no target, or it is a copy that only reads another cluster's.
@@ -37,12 +43,8 @@ pub struct NewerData {
 /// # Errors
 /// Fails if the target or the node's database cannot be read in time.
 pub async fn compare_with_target(config: &NodeConfig, state: &ClusterState) -> Result<Comparison> {
-    let compare_in_time = async |role| {
-        let compared = tokio::time::timeout(COMPARISON_TIMEOUT, compare(config, state, role)).await;
-        compared.with_context(|| format!("reading the target took more than {COMPARISON_TIMEOUT:?}"))?
-    };
-    let first = compare_in_time(TargetRole::First).await;
-    let second = compare_in_time(TargetRole::Second)
+    let first = read_in_time(compare(config, state, TargetRole::First)).await;
+    let second = read_in_time(compare(config, state, TargetRole::Second))
         .await
         .context("in the second backup target");
     match (first, second) {

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use anyhow::{Context, Result, bail, ensure};
 use conclave_backup::BackupRepository;
 use conclave_backup::state::{self, Snapshot};
-use conclave_cluster_state::backup::{RestoreHold, TargetSettings};
+use conclave_cluster_state::backup::{RestoreHold, TargetSettings, consent_to_discard};
 use conclave_cluster_state::settings::RESTORE_HOLD;
 use conclave_config::NodeConfig;
 use conclave_consensus::{IrreversibleStep, MemberResponses, RecoveredCluster, StepKind, StoppedNode, identity_dir};
@@ -110,6 +110,9 @@ pub(crate) fn hold(stopped: &mut StoppedNode) -> Result<()> {
         stopped.apply(settings.cleanup.clear())?;
         stopped.apply(settings.progress.clear())?;
         stopped.apply(settings.prune_error.clear())?;
+    }
+    for command in consent_to_discard() {
+        stopped.apply(command)?;
     }
     Ok(())
 }

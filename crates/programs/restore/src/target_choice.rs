@@ -1,13 +1,14 @@
 //! Chooses the target of a restore, so that it never takes older data than the other target has.
 
 use anyhow::{Context, Result, ensure};
-use conclave_backup::{BackupRepository, state};
+use conclave_backup::{BackupRepository, Manifest, state};
 use conclave_cluster_state::database::Lsn;
 use conclave_config::NodeConfig;
 use conclave_types::TargetRole;
 use jiff::Timestamp;
 
 use crate::RestoreRequest;
+use crate::newer_data::read_in_time;
 use crate::target::{configured_target, newest_backup};
 
 /// How far a target can be restored. A later value is better.
@@ -29,45 +30,53 @@ pub(crate) async fn choose_target(
     if let Some(role) = request.target.or((!has_choice).then_some(TargetRole::First)) {
         return Ok((role, configured_target(config, role)?.open().await?));
     }
-    let first = open_for_comparison(config, TargetRole::First).await?;
-    let second = open_for_comparison(config, TargetRole::Second).await?;
+    let first = read_for_comparison(TargetRole::First, open_filled(config, TargetRole::First)).await?;
+    let second = read_for_comparison(TargetRole::Second, open_filled(config, TargetRole::Second)).await?;
     let system_id = match &request.database {
         Some(requested) => Some(requested.clone()),
-        None => latest_database([&first, &second]).await?,
+        None => latest_database(&first, &second).await?,
     };
     let Some(system_id) = system_id else {
         return Ok((TargetRole::First, first));
     };
-    if reach(&second, &system_id, request).await? > reach(&first, &system_id, request).await? {
+    let first_reach = read_for_comparison(TargetRole::First, reach(&first, &system_id, request)).await?;
+    let second_reach = read_for_comparison(TargetRole::Second, reach(&second, &system_id, request)).await?;
+    if second_reach > first_reach {
         (request.warn)("restoring from the second backup target, which has data that the first one lacks");
         return Ok((TargetRole::Second, second));
     }
     Ok((TargetRole::First, first))
 }
 
-async fn open_for_comparison(config: &NodeConfig, role: TargetRole) -> Result<BackupRepository> {
-    let opening = async {
-        let repository = configured_target(config, role)?.open().await?;
-        ensure!(!repository.databases().await?.is_empty(), "it is empty, or not mounted");
-        Ok(repository)
-    };
+/// Reads from one target in a limited time. The error tells the operator how to restore without that target.
+async fn read_for_comparison<T>(role: TargetRole, reading: impl Future<Output = Result<T>>) -> Result<T> {
     let name = role.pick("first", "second");
     let other = role.pick("second", "first");
-    opening.await.with_context(|| {
+    read_in_time(reading).await.with_context(|| {
         format!("the {name} backup target may have newer data, but cannot be read. To use the other one, add --{other}")
     })
 }
 
+async fn open_filled(config: &NodeConfig, role: TargetRole) -> Result<BackupRepository> {
+    let repository = configured_target(config, role)?.open().await?;
+    ensure!(!repository.databases().await?.is_empty(), "it is empty, or not mounted");
+    Ok(repository)
+}
+
 /// Returns the database with the newest backup. Each upgrade of PostgreSQL begins a new one.
-async fn latest_database(repositories: [&BackupRepository; 2]) -> Result<Option<String>> {
-    let mut backups = Vec::new();
-    for repository in repositories {
-        for system_id in repository.databases().await? {
-            backups.extend(newest_backup(repository, &system_id).await?);
-        }
-    }
+async fn latest_database(first: &BackupRepository, second: &BackupRepository) -> Result<Option<String>> {
+    let mut backups = read_for_comparison(TargetRole::First, newest_backups(first)).await?;
+    backups.extend(read_for_comparison(TargetRole::Second, newest_backups(second)).await?);
     let newest = backups.into_iter().max_by_key(|backup| backup.ended_at);
     Ok(newest.map(|backup| backup.system_id))
+}
+
+async fn newest_backups(repository: &BackupRepository) -> Result<Vec<Manifest>> {
+    let mut backups = Vec::new();
+    for system_id in repository.databases().await? {
+        backups.extend(newest_backup(repository, &system_id).await?);
+    }
+    Ok(backups)
 }
 
 async fn reach(repository: &BackupRepository, system_id: &str, request: &RestoreRequest) -> Result<Reach> {

@@ -4,6 +4,7 @@ use conclave_chaos_tests::{Quiet, Scripted, TestCluster};
 use conclave_testkit::TestPostgres;
 use serde_json::{Map, Value, json};
 
+use super::one_history::{assert_held_after_revert, revert_to, take_image};
 use super::{BackupDir, RECOVER, api, assert_fails, run, start, wait_for_causes, wait_for_recovery_point, wipe};
 
 const WRITE_STATE: &str = "head -c 1M /dev/urandom > state; sha256sum state > sum";
@@ -125,4 +126,40 @@ async fn next_leader_continues_the_file_archive_and_a_state_backup_supplies_the_
     app.run(&test.client(2), CHECK_STATE).await;
     assert_eq!(api(&test, 2, "GET", "secrets/last", Value::Null).await["value"], "kept");
     run(&test, 2, &["backup", "create"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; `one_history` and `hold` cover both refusals with a managed database"]
+async fn newer_archived_keys_are_given_up_only_with_consent() {
+    let server = TestPostgres::start().await;
+    let dir = BackupDir::new();
+    let test = TestCluster::one_with(config(&dir, &server, json!({}))).await;
+    let set_color = async |color: &'static str| {
+        test.consul(1).put("color", color).await.unwrap();
+        wait_for_recovery_point(&test, 1).await
+    };
+    let discard = ["backup", "claim", "--discard-archived-writes"];
+    run(&test, 1, &["backup", "create"]);
+    set_color("red").await;
+    let image = take_image(&test).await;
+    start(&test, 1).await;
+    set_color("green").await;
+
+    revert_to(&test, &image).await;
+    assert_held_after_revert(&test, &dir).await;
+    run(&test, 1, &discard);
+    let earlier = set_color("blue").await.to_string();
+    wait_for_causes(&test, 1, &[]).await;
+    set_color("black").await;
+
+    wipe(&test).await;
+    run(&test, 1, &["backup", "restore", "--to-time", &earlier]);
+    assert_fails(&test, 1, &["backup", "claim"], "has newer writes");
+    start(&test, 1).await;
+    assert_fails(&test, 1, &["backup", "claim"], "has newer writes");
+    let claimed = run(&test, 1, &discard);
+    assert!(claimed["newer_writes"]["timeline"].is_u64(), "{claimed}");
+    assert_eq!(run(&test, 1, &["backup", "claim"])["changed"], false);
+    wait_for_recovery_point(&test, 1).await;
+    wait_for_causes(&test, 1, &[]).await;
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use conclave_backup::{BackupRepository, BackupTarget};
-use conclave_chaos_tests::{Quiet, Scripted, TestCluster, wait_for};
+use conclave_chaos_tests::{Quiet, Scripted, TestCluster, call, wait_for};
 use conclave_runtime::Tasks;
 use serde_json::{Value, json};
 
@@ -199,7 +199,13 @@ async fn check_restored_copy(production: &Production) {
 
     // The claim also works while the node is stopped.
     test.stop(1).await;
-    assert_eq!(run(test, 1, &["backup", "claim"])["released_hold"], true);
+    for is_changed in [true, false] {
+        let claim = run(test, 1, &["backup", "claim"]);
+        assert!(
+            claim["changed"] == is_changed && claim["released_hold"] == is_changed,
+            "{claim}"
+        );
+    }
     start(test, 1).await;
     assert!(Scripted::finish(&api.0, claimed).await.succeeded);
     for (index, (kind, count)) in before.into_iter().enumerate() {
@@ -232,21 +238,19 @@ async fn check_returning_original(production: &Production) {
     assert_eq!(wait_for_causes(test, 1, &SUPERSEDED).await["held"], true);
     assert!(!test.is_ready(1).await);
     api.assert_rejected("GET /ok", Value::Null, &["500"]).await;
-    let requested = Scripted::create(&api.0, "requested").await.start(&api.0, "true").await;
+    check_read_only(production).await;
     let is_listed = |id: &str| {
         run(test, 1, &["backup", "hold", "list"])["executions"]
             .to_string()
             .contains(id)
     };
-    wait_for_condition("the hold of a user's execution", || is_listed(&requested)).await;
-    assert!(production.running.iter().all(|id| is_listed(id)));
+    assert!(production.running[..2].iter().all(|id| is_listed(id)));
     assert_fails(
         test,
         1,
         &["backup", "hold", "release", "--all"],
         "conclave backup claim",
     );
-    assert_eq!(api.get(&format!("/executions/{requested}")).await["status"], "pending");
     assert_eq!(production.external_activity(), before);
     for created_at in api.column("/executions?deployment_id=scheduled", "created_at").await {
         assert!(created_at.parse::<jiff::Timestamp>().unwrap() < booted_at);
@@ -262,10 +266,46 @@ async fn check_returning_original(production: &Production) {
         "{claimed}"
     );
     assert_eq!(run(test, 1, &["backup", "claim"])["changed"], false);
-    for execution in [&requested, &production.running[0]] {
-        assert!(Scripted::finish(&api.0, execution).await.succeeded);
-    }
+    assert!(Scripted::finish(&api.0, &production.running[0]).await.succeeded);
     assert!(test.is_ready(1).await);
+}
+
+/// The way back deletes this cluster, so it acknowledges no write. The operator can still save its data.
+async fn check_read_only(production: &Production) {
+    let test = &production.test;
+    let api = test.api(1);
+    let control = format!("POST /executions/{}", production.running[2]);
+    for (request, body) in [
+        ("PUT /secrets/lost", json!({"value": "lost"})),
+        (
+            "POST /executions",
+            json!({"deployment_id": "scheduled", "workflow_id": "install"}),
+        ),
+        (control.as_str(), json!({"action": "force-resume"})),
+    ] {
+        api.assert_rejected(request, body, &["503", "read-only"]).await;
+    }
+    let file = "/resources/deployments/default_tenant/scheduled/lost";
+    let refusal = call(&api.0, "PUT", file, json!("lost")).await.unwrap_err();
+    assert!(refusal.contains("read-only"), "{refusal}");
+    let consul = test.consul(1);
+    let (_, refusal) = consul.send(http::Method::PUT, "/v1/kv/lost", "lost").await.unwrap();
+    assert!(refusal.contains("read-only"), "{refusal}");
+    assert_eq!(consul.get("/v1/kv/lost").await.unwrap().0, 404);
+
+    api.send("POST /tokens", json!({})).await;
+    api.send("POST /searches/deployments", json!({})).await;
+    assert_eq!(
+        api.send(&control, json!({"action": "cancel"})).await["status"],
+        "cancelled"
+    );
+    api.send("PUT /snapshots/last", json!({})).await;
+    let is_created = || async { (api.get("/snapshots/last").await["status"] == "created").then_some(()) };
+    wait_for("the snapshot", TIMEOUT, is_created).await;
+    let archive = api
+        .0
+        .call_raw("GET", "/api/v3.1/snapshots/last/archive", bytes::Bytes::new(), TIMEOUT);
+    assert!(archive.await.unwrap().body.starts_with(b"PK"));
 }
 
 /// The running operation and hook are stopped, and the operation is repeated when the claim is back.

@@ -1,11 +1,14 @@
 //! A restore gives the latest writes of the cluster that owns the target, also after that cluster went back in time.
 
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use conclave_chaos_tests::{Quiet, TestCluster};
 use serde_json::{Value, json};
 
-use super::{BackupDir, RECOVER, api, assert_fails, run, start, wait_for_causes, wait_for_recovery_point, wipe};
+use super::{
+    BackupDir, RECOVER, api, assert_fails, files_below, run, start, wait_for_causes, wait_for_recovery_point, wipe,
+};
 
 pub(super) async fn write(test: &TestCluster, node: u8, name: &str) {
     api(test, node, "PUT", &format!("secrets/{name}"), json!({"value": name})).await;
@@ -63,7 +66,10 @@ async fn backups_follow_a_cluster_that_was_recovered_on_a_former_primary() {
         test.cluster.start(node).await.unwrap();
     }
     test.wait_for_cause(2, "cluster_unclaimed").await;
-    write(&test, 2, "stale").await;
+    let stale = test.api(2);
+    stale
+        .assert_rejected("PUT /secrets/stale", json!({"value": "stale"}), &["read-only"])
+        .await;
     assert_fails(&test, 2, &["backup", "create"], "conclave backup claim");
     for node in [2, 3] {
         test.cluster.kill(node);
@@ -71,23 +77,58 @@ async fn backups_follow_a_cluster_that_was_recovered_on_a_former_primary() {
     assert_restore_has(&test, ["early", "later"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_reverted_node_moves_above_its_own_archive_and_creates_a_backup() {
-    let backups = BackupDir::new();
-    let test = TestCluster::one_with(backups.config(json!({}))).await;
-    write(&test, 1, "early").await;
-    run(&test, 1, &["backup", "create"]);
-    test.stop(1).await;
-    let data_dir = test.cluster.node(1).data_dir;
-    let image = test.dir().join("image");
+fn copy_directory(from: &Path, to: &Path) {
     assert!(
         Command::new("cp")
             .arg("-a")
-            .args([&data_dir, &image])
+            .args([from, to])
             .status()
             .unwrap()
             .success()
     );
+}
+
+/// Stops the only node, and copies its disk.
+pub(super) async fn take_image(test: &TestCluster) -> PathBuf {
+    test.stop(1).await;
+    let image = test.dir().join("image");
+    copy_directory(&test.cluster.node(1).data_dir, &image);
+    image
+}
+
+pub(super) async fn revert_to(test: &TestCluster, image: &Path) {
+    wipe(test).await;
+    copy_directory(image, &test.cluster.node(1).data_dir);
+}
+
+/// Starts the reverted node, which must change neither its data nor its backups.
+pub(super) async fn assert_held_after_revert(test: &TestCluster, backups: &BackupDir) {
+    let objects = files_below(&backups.target());
+    start(test, 1).await;
+    let api = test.api(1);
+    api.assert_rejected(
+        "PUT /secrets/refused",
+        json!({"value": "refused"}),
+        &["503", "read-only"],
+    )
+    .await;
+    api.get("/secrets").await;
+    let status = wait_for_causes(test, 1, &["restore_held cluster/restore"]).await;
+    assert!(status["causes"].to_string().contains("gone back in time"), "{status}");
+    for command in ["claim", "create", "prune --keep 1", "hold release --all"] {
+        let arguments = Vec::from_iter(["backup"].into_iter().chain(command.split(' ')));
+        assert_fails(test, 1, &arguments, "--discard-archived-writes");
+    }
+    assert_eq!(files_below(&backups.target()), objects);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reverted_node_moves_above_its_own_archive_only_with_consent() {
+    let backups = BackupDir::new();
+    let test = TestCluster::one_with(backups.config(json!({}))).await;
+    write(&test, 1, "early").await;
+    run(&test, 1, &["backup", "create"]);
+    let image = take_image(&test).await;
     start(&test, 1).await;
     write(&test, 1, "lost").await;
     run(&test, 1, &["cluster", "settings", "set", "workflows.task_retries", "3"]);
@@ -100,15 +141,57 @@ async fn a_reverted_node_moves_above_its_own_archive_and_creates_a_backup() {
     };
     assert_eq!(list(), 1, "an ordinary restart continues the archive");
 
-    wipe(&test).await;
-    std::fs::rename(&image, &data_dir).unwrap();
+    revert_to(&test, &image).await;
     for command in [RECOVER, &["backup", "restore", "--replace-database"]] {
         let refusal = test.conclave(1, command).unwrap_err();
         let names_setting = refusal.contains("workflows.task_retries");
         assert!(names_setting && refusal.contains("with an empty data_dir"), "{refusal}");
     }
-    start(&test, 1).await;
+    assert_held_after_revert(&test, &backups).await;
+    run(&test, 1, &["backup", "claim", "--discard-archived-writes"]);
     super::wait_for_condition("an automatic backup", || list() == 2).await;
     write(&test, 1, "later").await;
     assert_restore_has(&test, ["early", "later"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended suite `full`; the test above covers the hold and the claim"]
+async fn each_revert_needs_its_own_decision_and_a_restore_keeps_the_newer_writes() {
+    let backups = BackupDir::new();
+    let test = TestCluster::one_with(backups.config(json!({}))).await;
+    write(&test, 1, "early").await;
+    run(&test, 1, &["backup", "create"]);
+    let image = take_image(&test).await;
+    start(&test, 1).await;
+    write(&test, 1, "lost").await;
+    wait_for_recovery_point(&test, 1).await;
+
+    // Without its target, the node cannot know that it was reverted, and serves until the target is back.
+    revert_to(&test, &image).await;
+    let unmounted = backups.target().with_extension("unmounted");
+    std::fs::rename(backups.target(), &unmounted).unwrap();
+    start(&test, 1).await;
+    write(&test, 1, "later").await;
+    std::fs::rename(&unmounted, backups.target()).unwrap();
+    test.wait_for_cause(1, "restore_held").await;
+    test.stop(1).await;
+    for is_changed in [true, false] {
+        let claimed = run(&test, 1, &["backup", "claim", "--discard-archived-writes"]);
+        assert_eq!(claimed["changed"], is_changed, "{claimed}");
+    }
+    start(&test, 1).await;
+    wait_for_causes(&test, 1, &[]).await;
+    wait_for_recovery_point(&test, 1).await;
+
+    revert_to(&test, &image).await;
+    assert_held_after_revert(&test, &backups).await;
+    test.stop(1).await;
+    run(&test, 1, &["backup", "restore", "--replace-database"]);
+    start(&test, 1).await;
+    run(&test, 1, &["backup", "hold", "release", "--all"]);
+    wait_for_causes(&test, 1, &[]).await;
+    assert_eq!(
+        test.api(1).column("/secrets?_sort=key", "key").await,
+        ["early", "later"]
+    );
 }

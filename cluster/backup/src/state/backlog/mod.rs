@@ -19,7 +19,7 @@ use super::writer::Writer;
 use super::{KeptBackups, StateStatus};
 use crate::monitor::BackupStatus;
 use crate::target_check::CheckedTarget;
-use crate::{ArchiveOptions, BackupError};
+use crate::{ArchiveOptions, BackupError, revert};
 
 /// Maximum delay before changes are written to the archive. If the primary's node crashes, unwritten changes lose their
 /// exact WAL position.
@@ -163,6 +163,7 @@ impl Backlog {
         }
         if let Some(sampled) = self.due_position(open.written_at) {
             self.write_samples(open, sampled).await?;
+            revert::end_consent(&self.context.options).await?;
         }
         // A writer that still waits for its first sample has not shown that archiving works.
         if open.writer.last().is_none() {

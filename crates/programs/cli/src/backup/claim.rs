@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use conclave_backup::{BackupRepository, Claimant, NewerWrites, unfinished_owner};
-use conclave_cluster_state::backup::RestoreOrigin;
-use conclave_cluster_state::settings::{CLAIM_EPOCH, UNCLAIMED};
+use conclave_backup::{BackupRepository, Claimant, NewerWrites, state, unfinished_owner};
+use conclave_cluster_state::backup::consent_to_discard;
+use conclave_cluster_state::settings::{BACKUP_TIMELINE, CLAIM_EPOCH, UNCLAIMED};
 use conclave_config::NodeConfig;
 use conclave_types::TargetRole;
 use serde_json::{Value, json};
@@ -82,11 +82,11 @@ pub(super) async fn run(command: ClaimCommand) -> Result<()> {
         backups.execute(&local, &mut report).await?;
     }
     if is_for_this_cluster {
-        let former_owner = backups.and_then(|backups| backups.previous_owner);
-        claim_cluster(&config, &local, former_owner.as_deref(), &mut report).await?;
+        claim_cluster(&config, &local, backups.as_ref(), &mut report).await?;
     }
     if is_own_database && local.is_held() {
-        release_hold(&config, &local, &mut report).await?;
+        let is_repeated = backups.is_some_and(|backups| backups.is_repeated);
+        release_hold(&config, &local, is_repeated, &mut report).await?;
     }
     if let Some(address) = command.virtual_ip.or(config.virtual_ip.address)
         && is_for_this_cluster
@@ -101,13 +101,14 @@ pub(super) async fn run(command: ClaimCommand) -> Result<()> {
 async fn claim_cluster(
     config: &NodeConfig,
     local: &LocalCluster,
-    former_owner: Option<&str>,
+    backups: Option<&BackupClaim>,
     report: &mut Report,
 ) -> Result<()> {
     if let Some(admin) = local.admin.as_ref().filter(|_| local.is_copy) {
         admin.propose(UNCLAIMED.clear()).await?;
     }
-    report.is_changed |= local.is_copy;
+    let ends_copy = local.is_copy && !backups.is_some_and(|backups| backups.is_repeated);
+    report.is_changed |= ends_copy;
     let time = match local.admin {
         Some(_) => "now",
         None => "from its next start",
@@ -116,13 +117,14 @@ async fn claim_cluster(
         "this cluster {time} serves the agents, and sends events to the cluster's webhooks ({} configured)",
         config.status_api.webhooks.len()
     ));
-    if local.is_copy && former_owner.is_none_or(|former| former == local.incarnation) {
+    let former_owner = backups.and_then(|backups| backups.previous_owner.as_deref());
+    if ends_copy && former_owner.is_none_or(|former| former == local.incarnation) {
         report.lines.push(UNSEEN_CLAIM_WARNING.into());
     }
     Ok(())
 }
 
-async fn release_hold(config: &NodeConfig, local: &LocalCluster, report: &mut Report) -> Result<()> {
+async fn release_hold(config: &NodeConfig, local: &LocalCluster, is_repeated: bool, report: &mut Report) -> Result<()> {
     if local.admin.is_some() {
         hold::end(config, local).await?;
         report.lines.push("the held work is released".into());
@@ -131,8 +133,8 @@ async fn release_hold(config: &NodeConfig, local: &LocalCluster, report: &mut Re
             .lines
             .push("the held work is released when this node starts".into());
     }
-    report.is_changed = true;
-    report.value["released_hold"] = json!(true);
+    report.is_changed |= !is_repeated;
+    report.value["released_hold"] = json!(!is_repeated);
     Ok(())
 }
 
@@ -145,19 +147,23 @@ struct BackupClaim {
     /// Whether the target may have WAL that this cluster lacks, so that the database may need a higher timeline.
     has_foreign_wal: bool,
     newer_writes: Option<NewerWrites>,
+    /// Whether the target already has this claim, which the stopped node has not read yet.
+    is_repeated: bool,
 }
 
 impl BackupClaim {
-    /// A claim of one target extends to the other. A superseded cluster therefore checks both, and starts with the one
-    /// that its successor has written to.
+    /// A claim of one target extends to the other. A superseded or reverted cluster therefore checks both, and starts
+    /// with the one that its successor has written to.
     async fn choose(command: &ClaimCommand, config: &NodeConfig, local: &LocalCluster) -> Result<Self> {
         let role = claimed_role(command, local);
         let chosen = Self::prepare(command, config, local, role).await?;
-        if !local.is_superseded || !chosen.is_own_database || config.backup_target(role.other()).is_none() {
+        let is_outdated = local.is_superseded || local.is_reverted();
+        let has_other_target = config.backup_target(role.other()).is_some();
+        if !is_outdated || !has_other_target || !chosen.is_own_database || chosen.is_repeated {
             return Ok(chosen);
         }
         match Self::prepare(command, config, local, role.other()).await {
-            Ok(other) if other.has_foreign_wal && !chosen.has_foreign_wal => Ok(other),
+            Ok(other) if other.is_repeated || other.has_foreign_wal && !chosen.has_foreign_wal => Ok(other),
             Ok(_) => Ok(chosen),
             Err(error) if command.discard_archived_writes => {
                 eprintln!("warning: the claim does not reach the other backup target yet: {error:#}");
@@ -182,21 +188,37 @@ impl BackupClaim {
         let previous_owner = repository.owner(&system_id).await?;
         let has_other_owner = previous_owner.as_ref().is_some_and(|owner| *owner != local.incarnation);
         let is_own_database = local.system_id.as_ref() == Some(&system_id);
+        let is_unfinished = previous_owner == Some(unfinished_owner(&local.incarnation));
+        let may_be_behind = has_other_owner || local.is_reverted();
         // With an external database, the leader moves to a new timeline by itself.
         let has_wal = is_own_database && config.external_database.is_none();
         let has_foreign_wal =
-            has_wal && (has_other_owner || repository.listing(&system_id).await?.highest_timeline() > local.timeline);
+            has_wal && (may_be_behind || repository.listing(&system_id).await?.highest_timeline() > local.timeline);
+        let hold_id = local.hold.as_ref().map(|hold| hold.id.as_str());
+        let is_repeated = local.admin.is_none()
+            && is_own_database
+            && (is_unfinished || !has_foreign_wal)
+            && repository
+                .is_taken_over(&system_id, &local.incarnation, hold_id)
+                .await?;
         let mut newer_writes = None;
         if has_foreign_wal {
             newer_writes = repository.newer_writes(claimant(&system_id, local)).await?;
+        } else if is_own_database && may_be_behind && !is_repeated {
+            let owner = previous_owner.as_ref();
+            newer_writes = newer_files(&command.node, &repository, &system_id, local, owner).await?;
         }
         // An unfinished claim has passed this check, and has already stopped the other cluster.
-        let is_unfinished = previous_owner == Some(unfinished_owner(&local.incarnation));
         if let Some(newer) = newer_writes.filter(|_| !command.discard_archived_writes && !is_unfinished) {
+            let running = if local.is_reverted() {
+                "all nodes"
+            } else {
+                "the other cluster"
+            };
             bail!(
-                "nothing was changed, because {}. To keep them, stop the other cluster, and run `conclave backup \
-                 restore` with an empty data_dir. To claim without them, add --discard-archived-writes",
-                describe_newer_writes(newer, local.origin.as_ref())
+                "nothing was changed, because {}. To keep them, stop {running}, and run `conclave backup restore` \
+                 with an empty data_dir. To claim without them, add --discard-archived-writes",
+                describe_newer_writes(newer, local)
             );
         }
         Ok(Self {
@@ -206,13 +228,22 @@ impl BackupClaim {
             is_own_database,
             has_foreign_wal,
             newer_writes,
+            is_repeated,
         })
     }
 
     async fn execute(&self, local: &LocalCluster, report: &mut Report) -> Result<()> {
         let system_id = &self.system_id;
+        let admin = local.admin.as_ref().filter(|_| self.is_own_database);
+        // The consent comes first, because the archivers compare the targets as soon as they see the claim.
+        let is_consent = local.is_copy || local.is_reverted() || self.newer_writes.is_some();
+        if let Some(admin) = admin.filter(|_| is_consent) {
+            for command in consent_to_discard() {
+                admin.propose(command).await?;
+            }
+        }
         let taken_timeline = self.take_over(local).await?;
-        if let Some(admin) = local.admin.as_ref().filter(|_| self.is_own_database) {
+        if let Some(admin) = admin {
             let epoch = self.repository.claim_epoch(system_id).await?;
             admin.propose(CLAIM_EPOCH.put(&epoch)).await?;
         }
@@ -242,11 +273,12 @@ impl BackupClaim {
         if let Some(newer) = self.newer_writes {
             report.lines.push(format!(
                 "warning: {}. Until their backup is pruned, `conclave backup restore --timeline {}` restores them",
-                describe_newer_writes(newer, local.origin.as_ref()),
+                describe_newer_writes(newer, local),
                 newer.timeline
             ));
         }
-        report.is_changed |= self.has_foreign_wal || self.previous_owner.as_ref() != Some(&local.incarnation);
+        let has_new_owner = self.previous_owner.as_ref() != Some(&local.incarnation);
+        report.is_changed |= !self.is_repeated && (self.has_foreign_wal || has_new_owner);
         let newer_writes = self
             .newer_writes
             .map(|newer| json!({"timeline": newer.timeline, "until": newer.until}));
@@ -276,6 +308,30 @@ impl BackupClaim {
         }
         Ok(taken_timeline)
     }
+}
+
+/// Returns the end of the archive of a cluster with an external database, if this cluster lacks some of it.
+async fn newer_files(
+    node: &NodeArgs,
+    repository: &BackupRepository,
+    system_id: &str,
+    local: &LocalCluster,
+    owner: Option<&String>,
+) -> Result<Option<NewerWrites>> {
+    let Some(end) = state::archive_end(repository, system_id).await? else {
+        return Ok(None);
+    };
+    let own = local.state(node).await?;
+    // A successor may have its own copy of the database, whose writes the target does not show.
+    let is_restored_copy = local.is_copy && !local.is_superseded;
+    let is_successor = |owner: &String| *owner != local.incarnation && !local.former_incarnations.contains(owner);
+    let has_successor_run =
+        !is_restored_copy && owner.is_some_and(is_successor) && end.timeline > own.setting_or_default(&BACKUP_TIMELINE);
+    let is_behind = has_successor_run || state::count_outdated(repository, system_id, &own).await? > 0;
+    Ok(is_behind.then_some(NewerWrites {
+        timeline: end.timeline,
+        until: Some(end.time),
+    }))
 }
 
 /// A restored copy claims the target that it came from. The primary's node then takes the other one over.
@@ -325,7 +381,12 @@ async fn wait_for_backup(repository: &BackupRepository, system_id: &str, taken: 
     Ok(false)
 }
 
-fn describe_newer_writes(newer: NewerWrites, origin: Option<&RestoreOrigin>) -> String {
+fn describe_newer_writes(newer: NewerWrites, local: &LocalCluster) -> String {
+    // A cluster that has been the production one has run since its restore.
+    let origin = local
+        .origin
+        .as_ref()
+        .filter(|_| !local.is_superseded && !local.is_reverted());
     let timeline = newer.timeline;
     let until = newer
         .until

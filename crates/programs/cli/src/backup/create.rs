@@ -40,7 +40,10 @@ pub(super) async fn run(node: &NodeArgs, role: TargetRole, keep: Option<u64>, ve
         local.remember(role, target.adopt(local.user()?).await?).await?;
     }
     let repository = local.open(&target, role).await?;
+    local.check_not_reverted()?;
     wait_until_open(&config, role, &local, &repository).await?;
+    // A node that has just started may have found the newer writes only now.
+    LocalCluster::running(node).await?.check_not_reverted()?;
     let manifest = if config.external_database.is_some() {
         back_up_files(node, &config, role, &local, &repository).await?
     } else {

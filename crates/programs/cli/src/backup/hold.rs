@@ -161,6 +161,7 @@ async fn release(selection: &Selection) -> Result<()> {
         !hold.local.is_superseded,
         "{SUPERSEDED}: only `conclave backup claim` ends this hold"
     );
+    hold.local.check_not_reverted()?;
     let is_outdated = matches!(hold.store.identity().await?, DatabaseIdentity::Marked(row) if row.is_outdated);
     ensure!(
         !is_outdated,

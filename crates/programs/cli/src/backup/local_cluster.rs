@@ -1,7 +1,8 @@
 //! What the backup commands need to know about this node's cluster.
 
 use anyhow::{Context, Result, ensure};
-use conclave_backup::{BackupRepository, BackupTarget, TargetUser};
+use conclave_backup::{BackupError, BackupRepository, BackupTarget, TargetUser};
+use conclave_cluster_state::ClusterState;
 use conclave_cluster_state::backup::{KnownTarget, RestoreHold, RestoreOrigin, TargetSettings, external_archive_id};
 use conclave_cluster_state::database::DatabaseState;
 use conclave_cluster_state::settings::{FORMER_INCARNATIONS, RESTORE_HOLD, RESTORE_ORIGIN};
@@ -11,6 +12,7 @@ use conclave_net::NodeIdentity;
 use conclave_types::TargetRole;
 
 use crate::cluster::{NodeArgs, identity, lock_stopped_data_dir};
+use crate::state_copy::fetch_state;
 
 pub(super) struct LocalCluster {
     pub(super) identity: NodeIdentity,
@@ -31,6 +33,8 @@ pub(super) struct LocalCluster {
     pub(super) timeline: u32,
     /// The connection to the node, unless it is stopped.
     pub(super) admin: Option<AdminClient>,
+    /// The state in the data directory, if the node is stopped.
+    stopped_state: Option<ClusterState>,
 }
 
 fn timeline(database: &DatabaseState) -> u32 {
@@ -59,6 +63,7 @@ impl LocalCluster {
             is_copy: inspection.is_copy,
             is_superseded: inspection.is_superseded,
             admin: Some(admin),
+            stopped_state: None,
         })
     }
 
@@ -87,7 +92,16 @@ impl LocalCluster {
             is_copy: state.is_copy(),
             is_superseded: state.is_superseded(),
             admin: None,
+            stopped_state: Some(state.clone()),
         })
+    }
+
+    /// Returns the whole cluster state, which is expensive on a running node.
+    pub(super) async fn state(&self, node: &NodeArgs) -> Result<ClusterState> {
+        match &self.stopped_state {
+            Some(state) => Ok(state.clone()),
+            None => fetch_state(node).await,
+        }
     }
 
     pub(super) fn target(&self, role: TargetRole) -> Option<&KnownTarget> {
@@ -96,6 +110,17 @@ impl LocalCluster {
 
     pub(super) fn is_held(&self) -> bool {
         self.hold.is_some() || self.is_superseded
+    }
+
+    /// Returns whether the cluster is held, because a target has its later writes.
+    pub(super) fn is_reverted(&self) -> bool {
+        self.hold.as_ref().is_some_and(RestoreHold::is_after_revert)
+    }
+
+    /// Fails if a change of the backups would prefer this cluster's data to its later writes.
+    pub(super) fn check_not_reverted(&self) -> Result<()> {
+        ensure!(!self.is_reverted(), BackupError::Reverted);
+        Ok(())
     }
 
     pub(super) fn admin(&self) -> Result<&AdminClient> {

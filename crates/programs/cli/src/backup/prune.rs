@@ -61,6 +61,7 @@ pub(super) async fn run(command: PruneCommand) -> Result<()> {
     let role = command.target.role();
     let target = configured_target(&config, role)?;
     let local = LocalCluster::read(node, &config).await?;
+    local.check_not_reverted()?;
     let repository = local.open(&target, role).await?;
     let system_id = choose_database(&repository, command.database, local.system_id.as_deref()).await?;
     let is_own_database = local.system_id.as_ref() == Some(&system_id);

@@ -4,6 +4,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use conclave_cluster_state::backup::consent_to_discard;
 use conclave_config::NodeConfig;
 use conclave_consensus::{Backup, StoppedNode, identity_dir, read_backup, restore as restore_state};
 use conclave_node::DataDirectoryLock;
@@ -163,6 +164,11 @@ pub(super) async fn recover(node: &NodeArgs, is_confirmed: bool, discards_archiv
         true => "warning: the backup target was not checked, and writes that only it has are discarded",
         false => check_target(&config, &stopped).await?,
     };
+    if discards_archived_writes {
+        for command in consent_to_discard() {
+            stopped.apply(command)?;
+        }
+    }
     let recovered = stopped.recover(&identity(&config)?, &peer_address).await?;
     let mut lines = vec![format!(
         "{} is now a single-node cluster, as of Raft log entry {}",

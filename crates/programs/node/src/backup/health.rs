@@ -30,9 +30,8 @@ impl Backups {
         };
         add_records(&mut details, &state, role, clock::now());
         let is_primary = self.database.serving_epoch().is_some();
-        // A cluster cannot archive while another one has the claim, which has its own cause in the status.
-        let is_claimed_elsewhere = state.hold().is_some_and(Hold::is_claimed_elsewhere);
-        let is_expected = is_claimed_elsewhere && details.target_error.is_none();
+        // A hold that keeps the cluster from archiving has its own cause in the status.
+        let is_expected = state.hold().is_some_and(Hold::stops_backups) && details.target_error.is_none();
         Some((problem(&details, is_primary).filter(|_| !is_expected), details))
     }
 }

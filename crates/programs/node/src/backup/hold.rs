@@ -13,8 +13,8 @@ use conclave_store::Store;
 use tokio::sync::watch;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval at which a superseded cluster holds the executions that users have created since.
-const SUPERSEDED_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which a read-only cluster holds the executions of requests that were still in progress.
+const READ_ONLY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the job. The returned flag becomes `true` after its first round, which waits for both given flags.
 pub(super) fn start(
@@ -65,7 +65,7 @@ impl Work for HoldSync {
     }
 
     fn next_delay(&self) -> Option<Duration> {
-        (self.hold == Some(Hold::Superseded)).then_some(SUPERSEDED_INTERVAL)
+        self.hold?.read_only_reason().map(|_| READ_ONLY_INTERVAL)
     }
 }
 
@@ -75,7 +75,7 @@ impl HoldSync {
         self.hold = self.consensus.state().borrow().hold();
         self.hold = self.consensus.linearizable().await?.hold();
         match self.hold {
-            Some(Hold::Superseded) => self.store.hold_begin().await?,
+            Some(Hold::Superseded | Hold::Reverted) => self.store.hold_begin().await?,
             Some(Hold::Restored | Hold::RestoredCopy) => {}
             // A round that has read an older state may have ended the hold that the snapshot's restore began.
             Some(Hold::ForeignSnapshot) => {

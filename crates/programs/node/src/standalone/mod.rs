@@ -77,6 +77,7 @@ pub async fn serve_standalone_api(config: &NodeConfig, program: &Path, store: St
         virtual_ip_name: constant(None, tasks),
         is_copy: constant(false, tasks),
         may_run_work: constant(true, tasks),
+        read_only_reason: None.into(),
         lost_entry_dirs: &Vec::new,
     };
     let application = Application::start(&inputs, cluster, WorkerStart::OnFirstOperation).await?;

@@ -54,6 +54,7 @@ pub(super) async fn start(
         virtual_ip_name: view::virtual_ip_name(consensus, services),
         is_copy: view::is_copy(consensus, services),
         may_run_work: view::may_run_work(consensus, storage.is_claim_checked.clone(), services),
+        read_only_reason: view::read_only_reason(consensus),
         lost_entry_dirs: &|| consensus.lost_entry_dirs(),
     };
     let inputs = application_inputs(startup, storage);
