@@ -74,7 +74,7 @@ fn check_mapping(entries: &[(Node, Node)]) -> Option<Lint> {
     let is_return_type = |key: &Node| key.as_str() == Some("type");
     let mut others = entries.iter().filter(|(key, _)| !is_return_type(key));
     let (key, argument) = others.next()?;
-    // In `{get_attribute:[a, b]}` and `{get_input:a}`, YAML reads the colon as a part of the key.
+    // YAML reads all of `{get_input:a}` as one key.
     if let Some(lint) = check_separator(key) {
         return Some(lint);
     }

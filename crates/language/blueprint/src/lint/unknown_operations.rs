@@ -75,10 +75,18 @@ fn check_interfaces(element: &Element<'_>, key: &str, lints: &mut Vec<Lint>) {
                 continue;
             }
             let message = format!("'{name}' is not an operation of {interface}, so no built-in workflow runs it");
-            let suggestion = closest_name(name, known_names());
+            let suggestion = closest_name(name, known_names()).or_else(|| qualified_name(element.kind, name));
             lints.push(Lint::suspicious(message, name_key.position, suggestion));
         }
     }
+}
+
+/// Returns the full name of an operation that exactly one built-in interface has.
+fn qualified_name(kind: ElementKind, operation: &str) -> Option<String> {
+    let interfaces = builtin_interfaces(kind).iter();
+    let mut owners = interfaces.filter(|(_, operations)| operations.contains(operation));
+    let (interface, _) = owners.next()?;
+    owners.next().is_none().then(|| format!("{interface}.{operation}"))
 }
 
 fn check_interface_name(kind: ElementKind, name: &str, key: &Node) -> Option<Lint> {

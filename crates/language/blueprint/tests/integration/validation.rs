@@ -52,6 +52,7 @@ node_templates:
     interfaces:
       cloudify.interfaces.lifecycle:
         creat: go.sh # warning
+        check_status: go.sh # warning
         backup: go.sh
       cloudify.interface.validation: {check_status: go.sh} # warning
       cloudify.interfaces.lifecyle: {start: go.sh} # warning
@@ -65,6 +66,7 @@ node_templates:
 ";
     let expected = [
         "create",
+        "cloudify.interfaces.validation.check_status",
         "cloudify.interfaces.validation",
         "cloudify.interfaces.lifecycle",
         "cloudify.interfaces.relationship_lifecycle",
@@ -111,7 +113,7 @@ data_types:
 inputs:
   mode: {type: string, default: 0644} # error
   country: {type: string, default: NO} # error
-  api: {type: string, default: 2024-01-01} # error
+  api: {type: list, item_type: string, default: [2024-01-01]} # error
   zones: {type: list, item_type: string, default: [a, 1.20]} # error
   release: {type: Release, default: {tag: 1.30}} # error
   read_as_string: {default: 1.40} # error
