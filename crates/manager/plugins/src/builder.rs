@@ -104,7 +104,7 @@ pub(crate) async fn describe(python: &Path, runner: &ProgramRunner) -> Result<Ba
 }
 
 /// pip insists on TLS only for indexes, and would send the credentials of an archive's URL in clear text.
-fn check_source_url(url: &str) -> Result<(), OperationError> {
+pub(crate) fn check_source_url(url: &str) -> Result<(), OperationError> {
     if url.starts_with("https://") || !conclave_net::url_has_credentials(url) {
         return Ok(());
     }

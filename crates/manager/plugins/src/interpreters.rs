@@ -17,7 +17,12 @@ const PROBE_SCRIPT: &str = include_str!("python/probe_interpreter.py");
 /// Returns one interpreter per version that the sandboxed account can run. Configured interpreters take precedence,
 /// followed by those on `PATH` in order.
 pub(crate) async fn find(configured: &[PathBuf], runner: &ProgramRunner) -> Vec<Interpreter> {
-    let probed = join_all(candidates(configured).into_iter().map(|path| probe(path, runner))).await;
+    probe_all(candidates(configured), runner).await
+}
+
+/// Returns the first interpreter of each version that the sandboxed account can run.
+pub(crate) async fn probe_all(paths: Vec<PathBuf>, runner: &ProgramRunner) -> Vec<Interpreter> {
+    let probed = join_all(paths.into_iter().map(|path| probe(path, runner))).await;
     let mut versions = HashSet::new();
     let usable = probed.into_iter().flatten();
     usable
@@ -38,7 +43,7 @@ pub fn python_check(configured: &[PathBuf]) -> impl Fn(&Package) -> Result<(), S
     move |package| select_interpreter(package, &available).map(drop)
 }
 
-fn candidates(configured: &[PathBuf]) -> Vec<PathBuf> {
+pub(crate) fn candidates(configured: &[PathBuf]) -> Vec<PathBuf> {
     candidates_on(&std::env::var_os("PATH").unwrap_or_default(), configured)
 }
 

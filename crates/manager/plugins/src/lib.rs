@@ -1,4 +1,5 @@
-//! Reads uploaded plugin archives, and builds the Python environments that plugin operations run in.
+//! Reads uploaded plugin archives, and builds the Python environments that plugin operations run in. It also builds
+//! wagons for the command line ([`wagon_build`]).
 //!
 //! A manager builds an environment when it first needs it, using only the plugin's wagon, and never changes it
 //! afterwards. When the build is complete and on disk, a symlink with the plugin's name is pointed at it ([`store`]).
@@ -22,6 +23,7 @@ mod program;
 mod store;
 mod upload;
 mod upload_job;
+mod wagon_build;
 
 pub use environments::{EnvironmentsOptions, PluginEnvironments};
 pub use interpreters::python_check;
@@ -29,3 +31,4 @@ pub use package_source::PackageSource;
 pub use program::is_inherited_variable;
 pub use upload::{UploadError, UploadedPlugin};
 pub use upload_job::UploadJob;
+pub use wagon_build::{BuiltWagon, PluginIdentity, PluginSource, WagonBuild, WagonBuildError, WagonBuildOptions};

@@ -32,7 +32,7 @@ const EXEMPT_COMMANDS: &[(&str, &str)] = &[
     ),
     (
         "they do not act on a cluster's node",
-        "agent *, blueprint *, completion, version",
+        "agent *, blueprint *, plugin *, completion, version",
     ),
     ("they create and delete a whole trial cluster", "local up, local down"),
     (

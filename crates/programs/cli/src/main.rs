@@ -20,6 +20,7 @@ mod interrupt;
 mod irreversible_steps;
 mod local;
 mod out;
+mod plugin;
 #[cfg(test)]
 mod reference;
 #[cfg(test)]
@@ -120,6 +121,9 @@ enum Command {
     /// Validate and inspect blueprints without a manager.
     #[command(subcommand)]
     Blueprint(blueprint::BlueprintCommand),
+    /// Build plugins, and install them in a cluster.
+    #[command(subcommand)]
+    Plugin(plugin::PluginCommand),
     /// Run a trial cluster on this machine.
     #[command(subcommand)]
     Local(local::LocalCommand),
@@ -184,6 +188,7 @@ fn run(command: Command) -> Result<ExitCode> {
             runtime()?.block_on(local::run(command))?;
             Ok(ExitCode::SUCCESS)
         }
+        Command::Plugin(command) => runtime()?.block_on(plugin::run(command)).map(|()| ExitCode::SUCCESS),
         Command::Drill(command) => runtime()?.block_on(drill::run(command)),
         Command::DrillFault(command) => {
             runtime()?.block_on(conclave_drill::run_process_fault(&command.into()))?;

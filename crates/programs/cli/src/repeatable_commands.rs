@@ -10,7 +10,7 @@ const UNLISTED: [(&str, &str); 4] = [
     ("they are the node's own processes", "manager, worker, drill-fault"),
     (
         "they do not act on a cluster's node",
-        "agent *, blueprint *, local *, completion, version, snapshot check",
+        "agent *, blueprint *, local *, plugin *, completion, version, snapshot check",
     ),
     (
         "they only read",

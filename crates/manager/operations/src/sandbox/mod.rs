@@ -12,6 +12,7 @@ pub(crate) mod launcher;
 mod memory_watch;
 pub(crate) mod mounts;
 mod network_mounts;
+mod standalone;
 mod temporary_dirs;
 mod tenant_processes;
 

@@ -182,7 +182,7 @@ mod tests {
         ("they are the node's own processes", "manager, worker, drill-fault"),
         (
             "they do not act on a cluster's node",
-            "agent *, blueprint *, local *, completion, version, snapshot check",
+            "agent *, blueprint *, local *, plugin *, completion, version, snapshot check",
         ),
         (
             "they change nothing and show no credential",
