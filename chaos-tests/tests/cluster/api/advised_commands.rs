@@ -51,6 +51,8 @@ async fn the_advised_update_repeats_the_whole_request_without_hidden_values() {
     api.send("PUT /deployments/db", json!({"blueprint_id": "database"}))
         .await;
     api.run("db", "install", json!({})).await;
+    // Only a failure that is known before an update does not stop it.
+    api.run_failing("db", "check_status", json!({}), "check_status").await;
     let original = data(&api).await;
 
     let settings = json!({"motto": "it's `$HOME`; a=\"b\"\nü", "ports": [80, 443]});

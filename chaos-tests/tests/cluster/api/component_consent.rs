@@ -42,6 +42,12 @@ async fn install_shop(api: &Api) {
     api.run("shop", "install", json!({})).await;
 }
 
+/// Stores the child's failing status. Only a failure that is known before an update does not stop it.
+async fn check_child(api: &Api) {
+    api.run_failing("child", "check_status", json!({}), "check_status")
+        .await;
+}
+
 async fn data(api: &Api) -> Value {
     let mut instance = api.instances("child", "db").await.remove(0);
     assert_eq!(instance["state"], "started");
@@ -213,6 +219,7 @@ async fn an_update_reinstalls_in_a_child_only_with_consent() {
     let test = TestCluster::shared().await;
     let api = test.api(1);
     install_shop(&api).await;
+    check_child(&api).await;
     let mut known = data(&api).await;
 
     let remedy = "cfy deployments labels add csys-allow-reinstall:db child";
@@ -258,6 +265,7 @@ async fn a_rollback_undoes_a_reinstall_at_any_depth() {
     api.upload("failing", &format!("{shop}{FAILING_NODE}"), &[]).await;
     api.deploy("shop", &shop, &[]).await;
     api.run("shop", "install", json!({})).await;
+    check_child(&api).await;
 
     let body = json!({"blueprint_id": "failing", "inputs": {"size": 2}, "allow_reinstall": true});
     fail_update(&api, body).await;

@@ -107,6 +107,7 @@ async fn the_command_in_a_refusal_gives_consent() {
     cfy.follow_advice(heal["error"].as_str().unwrap(), shop.test.dir());
     assert_eq!(shop.deleted().await, ["web"]);
 
+    shop.clear_marker("web.check_status");
     let (has_updated, refusal) = cfy.run(&["deployments", "update", "shop", "-i", "release=v2"]);
     assert!(!has_updated, "{refusal}");
     assert_eq!(shop.api.list("/executions?workflow_id=update").await.len(), 0);
@@ -127,10 +128,12 @@ async fn the_label_gives_consent_for_one_node_or_for_all() {
     );
     api.run_failing("shop", "heal", json!({}), "without consent").await;
     assert_eq!(shop.deleted().await, ["web"]);
+    shop.clear_marker("web.check_status");
     let update = api.send(UPDATE, json!({"inputs": {"release": "v2"}})).await;
     api.succeed(&update["execution_id"]).await;
     assert_eq!(shop.deleted().await, ["web"]);
 
+    shop.set_marker("web.check_status");
     cfy.assert_output(
         &["deployments", "labels", "add", "csys-allow-reinstall:all", "shop"],
         &[],
