@@ -91,6 +91,7 @@ const WRITING: &[Permission] = &[
     DeploymentSetVisibility,
     DeploymentUpdate,
     DeploymentUpdateCreate,
+    DeploymentUpdatePreview,
     DeploymentUpdateUpdate,
     EventCreate,
     ExecuteGlobalWorkflow,

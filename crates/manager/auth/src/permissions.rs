@@ -138,11 +138,13 @@ permissions! {
     DeploymentUpdateCreate "deployment_update_create" OPERATORS
     DeploymentUpdateGet "deployment_update_get" VIEWERS
     DeploymentUpdateList "deployment_update_list" VIEWERS
+    DeploymentUpdatePreview "deployment_update_preview" VIEWERS
     DeploymentUpdateUpdate "deployment_update_update" OPERATORS
     EventCreate "event_create" OPERATORS
     EventDelete "event_delete" OPERATORS
     EventList "event_list" VIEWERS
     ExecuteGlobalWorkflow "execute_global_workflow" MANAGERS
+    ExecutionApprove "execution_approve" USERS
     ExecutionCancel "execution_cancel" OPERATORS
     ExecutionDelete "execution_delete" OPERATORS
     ExecutionGet "execution_get" VIEWERS

@@ -96,6 +96,9 @@ impl StatusIcon {
 pub(crate) fn execution_status(execution: &Execution) -> (StatusIcon, &'static str) {
     match execution.status {
         ExecutionStatus::Started if execution.retry.is_some() => (StatusIcon::Retrying, "Retrying"),
+        _ if execution.status_display == conclave_model::WAITING_FOR_APPROVAL => {
+            (StatusIcon::Waiting, "Waiting for approval")
+        }
         status => plain_execution_status(status),
     }
 }

@@ -3,10 +3,10 @@
 use conclave_auth::{new_execution_token, secret_hash};
 use conclave_blueprint::Value as PlanValue;
 use conclave_blueprint::functions::{contains_calls, redact_secrets};
-use conclave_model::{DeploymentId, TenantName, Workflow};
-use conclave_store::{NewExecution, TenantUser};
+use conclave_model::{DeploymentId, END_APPROVALS_WORKFLOW, TenantName, Workflow};
+use conclave_store::{ApprovalRule, NewExecution, TenantUser};
 use conclave_store::{ObjectAuthority, WritableResource};
-use conclave_types::{ExecutionId, ExecutionStatus};
+use conclave_types::{APPROVAL_LABEL, ExecutionId, ExecutionStatus};
 use conclave_workflow::{Program, WorkflowCall};
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
@@ -54,15 +54,16 @@ struct Traits {
     manages_agents: bool,
     interrupts_service: bool,
     uninstalls: bool,
+    may_delete: bool,
 }
 
 impl Traits {
-    fn of(workflow: &Workflow) -> Self {
+    fn of(workflow: &Workflow, parameters: Value) -> Self {
         let call = WorkflowCall {
             name: workflow.name.clone(),
             plugin: workflow.plugin.clone().unwrap_or_default(),
             function: workflow.operation.clone().unwrap_or_default(),
-            parameters: Value::Null,
+            parameters,
         };
         let builtin = Program::find(call.clone());
         let program = Program::find_or_namesake(call);
@@ -71,6 +72,8 @@ impl Traits {
             manages_agents: builtin.as_ref().is_some_and(Program::manages_agents),
             interrupts_service: program.as_ref().is_some_and(Program::interrupts_service),
             uninstalls: program.as_ref().is_some_and(Program::uninstalls),
+            // The code of a custom workflow can do anything.
+            may_delete: builtin.as_ref().is_none_or(Program::may_delete),
         }
     }
 }
@@ -85,7 +88,7 @@ impl Executor {
     ) -> Result<bool, StartError> {
         let declared = self.store().deployment_workflows_get(tenant, deployment).await?;
         let workflow = declared.workflows.iter().find(|known| known.name == name);
-        Ok(workflow.is_some_and(|workflow| Traits::of(workflow).uninstalls))
+        Ok(workflow.is_some_and(|workflow| Traits::of(workflow, Value::Null).uninstalls))
     }
 
     /// Builds the requested execution, with its parameters validated and evaluated. Nothing is stored.
@@ -93,6 +96,9 @@ impl Executor {
     /// # Errors
     /// Fails if the workflow or its parameters do not match what the deployment declares.
     pub async fn prepare(&self, request: StartExecutionRequest) -> Result<NewExecution, StartError> {
+        if request.workflow == END_APPROVALS_WORKFLOW {
+            return self.prepare_end_of_approvals(request).await;
+        }
         let (mut parameters, traits) = self.parameters(&request).await?;
         // The default in the workflow's declaration is not the user's consent.
         let is_default = !request.parameters.contains_key(ALLOW_REINSTALL);
@@ -101,12 +107,35 @@ impl Executor {
         }
         let mut execution = new_execution(request, parameters);
         execution.ignore_dependents |= !traits.interrupts_service;
+        if !traits.may_delete {
+            execution.approval = ApprovalRule::Never;
+        }
         // `cfy agents` starts its workflow on every deployment, and stops at the first refusal. Without agents, the
         // workflow has no task, so it cannot disturb another execution.
         if traits.manages_agents && !execution.force {
             execution.force = self.has_no_agents(&execution.deployment).await?;
         }
         Ok(execution)
+    }
+
+    /// Builds the request to remove the label of approvals. It never runs, because its approval also ends it.
+    async fn prepare_end_of_approvals(&self, request: StartExecutionRequest) -> Result<NewExecution, StartError> {
+        let id = request.deployment.id();
+        let deployment = self.store().deployment_get(request.deployment.tenant(), id).await?;
+        if deployment.labels.iter().all(|label| label.key != APPROVAL_LABEL) {
+            return Err(StartError::Illegal(format!(
+                "deployment {id} has no label {APPROVAL_LABEL}"
+            )));
+        }
+        if request.is_dry_run || request.scheduled_for.is_some() || !request.parameters.is_empty() {
+            return Err(StartError::Parameters(format!(
+                "the workflow {END_APPROVALS_WORKFLOW} takes no parameters, no scheduled time and no dry run"
+            )));
+        }
+        Ok(NewExecution {
+            ignore_dependents: true,
+            ..new_execution(request, Map::new())
+        })
     }
 
     async fn has_no_agents(&self, deployment: &WritableResource<DeploymentId>) -> Result<bool, StartError> {
@@ -181,7 +210,8 @@ impl Executor {
                 });
             }
         }
-        Ok((checked, Traits::of(definition)))
+        let traits = Traits::of(definition, checked.clone().into());
+        Ok((checked, traits))
     }
 
     /// Evaluates the functions in the parameters with the visibility of `reader`. Most parameters contain no functions,
@@ -309,6 +339,10 @@ pub(crate) fn new_execution(request: StartExecutionRequest, parameters: Map<Stri
         force: request.force,
         ignore_dependents: request.force,
         queue: request.queue,
+        approval: match request.is_dry_run {
+            true => ApprovalRule::Never,
+            false => ApprovalRule::IfLabelled,
+        },
         scheduled_for: request.scheduled_for,
         group: None,
         wait_after_fail: request.wait_after_fail,

@@ -1,5 +1,7 @@
 //! Starts, cancels and resumes execution groups, which run one workflow on many deployments.
 
+use std::collections::HashSet;
+
 use conclave_auth::{Permission, Principal};
 use conclave_auth::{new_execution_token, secret_hash};
 use conclave_blueprint::MemoryBudget;
@@ -26,7 +28,7 @@ pub struct ExecutionGroupRequest {
     pub workflow: String,
     /// A deployment group whose members are all included.
     pub deployment_group: Option<DeploymentGroupId>,
-    /// Deployment IDs.
+    /// Deployment IDs, in the order in which their executions begin.
     pub deployments: Vec<DeploymentId>,
     /// Parameters for all deployments.
     pub default_parameters: Map<String, Value>,
@@ -38,6 +40,8 @@ pub struct ExecutionGroupRequest {
     pub force: bool,
     /// Maximum number of concurrent executions. None starts while it is 0.
     pub concurrency: i32,
+    /// The number of failures at which the group pauses, or 0 for no limit.
+    pub max_failures: i32,
 }
 
 impl ExecutionGroupRequest {
@@ -135,7 +139,8 @@ impl Executor {
             .await
     }
 
-    /// Returns the sorted IDs of the deployments that a request covers.
+    /// Returns the deployments that a request covers: those that it names, and then the members of its group in the
+    /// order in which they were added.
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the deployment group does not exist.
@@ -145,14 +150,15 @@ impl Executor {
     ) -> Result<Vec<DeploymentId>, StoreError> {
         let mut deployments = group_request.deployments.clone();
         if let Some(group) = &group_request.deployment_group {
-            let members = self
+            let mut members = self
                 .store()
                 .deployment_group_members(&group_request.principal.reader(&group_request.tenant), group)
                 .await?;
+            members.sort_by_key(|member| member.position);
             deployments.extend(members.into_iter().map(|member| member.deployment));
         }
-        deployments.sort_unstable();
-        deployments.dedup();
+        let mut seen = HashSet::new();
+        deployments.retain(|id| seen.insert(id.clone()));
         Ok(deployments)
     }
 
@@ -179,6 +185,7 @@ impl Executor {
             workflow: group_request.workflow.clone(),
             deployment_group: group_request.deployment_group.clone(),
             concurrency: group_request.concurrency,
+            max_failures: group_request.max_failures,
         };
         self.store()
             .execution_group_create(&new, group_members(id, prepared))
@@ -189,23 +196,21 @@ impl Executor {
         self.store().execution_group_extend(group_members(id, prepared)).await
     }
 
-    /// Adds already failed executions to a group. `rejected` holds pairs of deployment ID and reason.
+    /// Adds an already failed execution to a group.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`] if a deployment does not exist.
+    /// [`StoreError::NotFound`] if the deployment does not exist.
     pub async fn group_add_rejected(
         &self,
         id: Uuid,
         group_request: &ExecutionGroupRequest,
-        rejected: Vec<(DeploymentId, String)>,
+        deployment: &DeploymentId,
+        reason: String,
     ) -> Result<(), StoreError> {
-        let mut members = Vec::new();
-        for (deployment, reason) in rejected {
-            let request = group_request.execution_request(self.store(), &deployment).await?;
-            let supplied = request.parameters.clone();
-            members.push(group_member(id, new_execution(request, supplied), Some(reason)));
-        }
-        self.store().execution_group_extend(members).await
+        let request = group_request.execution_request(self.store(), deployment).await?;
+        let supplied = request.parameters.clone();
+        let member = group_member(id, new_execution(request, supplied), Some(reason));
+        self.store().execution_group_extend(vec![member]).await
     }
 
     /// Requests the cancellation of all executions of a group.

@@ -66,7 +66,7 @@ mod workflow_recorder;
 pub use assumptions::Assumptions;
 pub use availability::violated_availability_rule;
 pub use conclave_operations::{component, property_limit};
-pub use conclave_workflow::{ChildWorkflow, PendingChanges};
+pub use conclave_workflow::{ChildWorkflow, PendingChanges, UpdateBatch};
 pub use create::StartExecutionRequest;
 pub use data::{Audience, ChildValue, DataError, DeploymentData, Evaluated, Recipient, Section};
 pub use error::{StartError, UpdateError};
@@ -82,5 +82,7 @@ pub use references::{DefinedNames, InputReference, ResourceLookup};
 pub use request_budget::request_budget;
 pub use ring::Ring;
 pub use rows::{ReplayableSuffix, new_dependencies, new_instances, new_node};
-pub use update::{ChangedFiles, PlannedComponent, Preview, UpdateDeploymentRequest, UpdatePlan, preview_creation};
+pub use update::{
+    ChangedFiles, PlannedComponent, Preview, UpdateDeploymentRequest, UpdatePlan, comparable_effect, preview_creation,
+};
 pub use workflow_recorder::{RecordError, WorkflowRecorder};

@@ -9,7 +9,7 @@ use conclave_executor::authorize_on_behalf;
 use conclave_executor::{StartError, StartExecutionRequest};
 use conclave_runtime::{Tasks, clock};
 use conclave_store::TenantUser;
-use conclave_store::{NewExecution, PolicyConditions, PolicyDeployment, StoreError};
+use conclave_store::{ApprovalRule, NewExecution, PolicyConditions, PolicyDeployment, StoreError};
 use conclave_types::{EventKind, EventRecord, ExecutionId};
 use parking_lot::Mutex;
 use uuid::Uuid;
@@ -177,7 +177,11 @@ impl Metrics {
                 scheduled_for: None,
                 wait_after_fail: 600,
             };
-            let execution = self.options.executor.prepare(request).await?;
+            let mut execution = self.options.executor.prepare(request).await?;
+            // An outage cannot wait for a second user.
+            if trigger.workflow == "heal" {
+                execution.approval = ApprovalRule::Waived;
+            }
             let reason = format!("{}: {observation}", event["diagnose"].as_str().unwrap_or("fired"));
             let processing = format!(
                 "Processing trigger {} of policy {} of group {} ({reason})",

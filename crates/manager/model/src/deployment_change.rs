@@ -55,8 +55,7 @@ pub struct DeploymentUpdate {
     /// The labels that only the previous version declares. Lists omit this field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub labels_to_delete: Vec<Label>,
-    /// What the update does to instances, also to those of components. Only the response that starts or previews it
-    /// has this field and the next two.
+    /// What the update does to instances, also to those of components. Lists omit this field and the next two.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub affected_instances: Vec<AffectedInstances>,
     /// The instances that are reinstalled or removed only under the condition that `reason` names.
@@ -87,6 +86,14 @@ pub struct WorkflowPreview {
     pub affected_instances: Vec<AffectedInstances>,
     /// The instances that are reinstalled or removed only under the condition that `reason` names.
     pub possibly_affected_instances: Vec<AffectedInstances>,
+}
+
+/// The effect of an update on a deployment and its components. It is stored with the update.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct UpdateEffect {
+    pub affected: Vec<AffectedInstances>,
+    pub possibly_affected: Vec<AffectedInstances>,
+    pub pending: Vec<AffectedInstances>,
 }
 
 /// Instances of one node that a workflow treats alike.

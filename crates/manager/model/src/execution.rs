@@ -12,6 +12,9 @@ use crate::{
 /// The default for `wait_after_fail`, in seconds.
 pub const DEFAULT_WAIT_AFTER_FAIL: i32 = 600;
 
+/// The workflow of an execution group that updates its deployments.
+pub const GROUP_UPDATE_WORKFLOW: &str = "csys_update_deployment";
+
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Execution {
     pub id: ExecutionId,
@@ -27,7 +30,7 @@ pub struct Execution {
     pub blueprint_id: Option<BlueprintId>,
     pub execution_group_id: Option<ExecutionGroupId>,
     pub status: ExecutionStatus,
-    /// The status, with `completed` in place of `terminated`.
+    /// The status, with `completed` in place of `terminated`. It is `waiting_for_approval` until a user decides.
     pub status_display: String,
     pub error: String,
     pub parameters: Value,
@@ -135,6 +138,12 @@ pub struct ExecutionGroup {
     pub workflow_id: String,
     pub deployment_group_id: Option<DeploymentGroupId>,
     pub concurrency: i32,
+    /// The number of failures at which the group pauses. Null means no limit.
+    #[serde(default)]
+    pub max_failures: Option<i32>,
+    /// The former concurrency, while failures have paused the group. A new `concurrency` lets it continue.
+    #[serde(default)]
+    pub paused_concurrency: Option<i32>,
     pub success_group_id: Option<DeploymentGroupId>,
     pub failure_group_id: Option<DeploymentGroupId>,
     pub execution_ids: Vec<ExecutionId>,
@@ -146,6 +155,7 @@ pub struct StartExecutionGroup {
     pub workflow_id: String,
     /// Either this or `deployment_ids` is required.
     pub deployment_group_id: Option<DeploymentGroupId>,
+    /// The executions begin in this order, before those of the group's other members.
     pub deployment_ids: Option<Vec<DeploymentId>>,
     #[serde(default)]
     pub default_parameters: JsonObject,
@@ -157,14 +167,21 @@ pub struct StartExecutionGroup {
     /// The number of executions that run concurrently. The default is 5.
     #[schemars(range(min = 0))]
     pub concurrency: Option<i32>,
+    /// The number of failures at which the group pauses. 0 means no limit. The default is 1 for an update, and
+    /// otherwise 0.
+    #[schemars(range(min = 0))]
+    pub max_failures: Option<i32>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct UpdateExecutionGroup {
-    /// 0 pauses the group.
+    /// 0 pauses the group. Another value also continues a group that its failures have paused.
     #[schemars(range(min = 0))]
     pub concurrency: Option<i32>,
+    /// 0 removes the limit.
+    #[schemars(range(min = 0))]
+    pub max_failures: Option<i32>,
     /// The deployment group that receives the deployments whose execution succeeds.
     pub success_group_id: Option<String>,
     pub failure_group_id: Option<String>,

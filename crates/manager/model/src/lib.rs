@@ -9,6 +9,7 @@ mod string_enum;
 
 mod administration;
 mod agent;
+mod approval;
 mod blueprint;
 mod cfy_command;
 mod cluster;
@@ -40,6 +41,7 @@ pub use conclave_types::{ExecutionId, ExecutionStatus, GraphId, OperationId, Ope
 
 pub use self::administration::*;
 pub use self::agent::*;
+pub use self::approval::*;
 pub use self::blueprint::*;
 pub use self::cfy_command::{CfyCommand, shell_quote};
 pub use self::cluster::*;

@@ -12,6 +12,7 @@ string_enum! {
         ExecutionSucceeded = "execution.succeeded",
         ExecutionFailed = "execution.failed",
         ExecutionCancelled = "execution.cancelled",
+        ApprovalRequested = "execution.approval_requested",
         HealthChanged = "deployment.health_changed",
         Test = "webhook.test",
     }
@@ -63,7 +64,7 @@ pub struct PutWebhook {
     pub url: SecretUrl,
     #[serde(default)]
     pub format: WebhookFormat,
-    /// The default is `execution.failed` and `deployment.health_changed`.
+    /// The default is `execution.failed`, `execution.approval_requested` and `deployment.health_changed`.
     pub events: Option<Vec<WebhookEventType>>,
     /// Limits the events of executions to these workflows.
     #[serde(default)]
@@ -108,6 +109,7 @@ impl WebhookEvent {
             WebhookEventType::ExecutionSucceeded => "succeeded",
             WebhookEventType::ExecutionFailed => "failed",
             WebhookEventType::ExecutionCancelled => "was cancelled",
+            WebhookEventType::ApprovalRequested => "is waiting for approval",
             WebhookEventType::HealthChanged => {
                 let name = |health: Option<HealthStatus>| health.map(|health| health.as_str().replace('_', " "));
                 let before = name(self.previous_health).unwrap_or_default();

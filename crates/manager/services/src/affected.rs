@@ -24,6 +24,11 @@ impl AffectedObjects {
         self.0.lock().entry(resource.kind()).or_default().extend(ids);
     }
 
+    /// Names the user whose request the caller approves or rejects.
+    pub(crate) fn add_requester(&self, user: &str) {
+        self.0.lock().entry("requested_by").or_default().insert(user.to_owned());
+    }
+
     #[must_use]
     pub fn by_kind(&self) -> BTreeMap<&'static str, BTreeSet<String>> {
         self.0.lock().clone()

@@ -13,7 +13,9 @@ use conclave_executor::{
     Assumptions, Audience, ChangedFiles, DeploymentData, PendingChanges, PlannedComponent, Preview, ReplayableSuffix,
     UpdateError, preview_creation,
 };
-use conclave_model::{AffectedInstances, Deployment, DeploymentId, ErrorCode, InstanceAction, JsonObject, StartUpdate};
+use conclave_model::{
+    AffectedInstances, Deployment, DeploymentId, ErrorCode, InstanceAction, JsonObject, StartUpdate, UpdateEffect,
+};
 use conclave_runtime::compute;
 use conclave_store::{DeploymentInfo, DeploymentRows, Disconnection};
 use futures::FutureExt;
@@ -30,14 +32,6 @@ use crate::{Error, Result, Session};
 /// Limits that end the preview of a blueprint that contains itself.
 const MAX_DEPTH: usize = 20;
 const MAX_COMPONENTS: usize = 10_000;
-
-/// The effect of an update on a deployment and its components.
-#[derive(Default)]
-pub(crate) struct TreePreview {
-    pub(crate) affected: Vec<AffectedInstances>,
-    pub(crate) possibly_affected: Vec<AffectedInstances>,
-    pub(crate) pending: Vec<AffectedInstances>,
-}
 
 /// A deployment in the tree, as it will be after the update.
 struct Parent {
@@ -64,7 +58,7 @@ struct TreeWalk<'s> {
     session: &'s Session,
     /// The options that the update passes on to the children.
     options: StartUpdate,
-    found: TreePreview,
+    found: UpdateEffect,
     adoptions: Adoptions,
     disconnections: Disconnections,
     /// The values of the secrets that were read, which must not appear in an error.
@@ -83,7 +77,7 @@ impl Session {
         inputs: &Value,
         parameters: &StartUpdate,
         preview: Preview,
-    ) -> Result<TreePreview> {
+    ) -> Result<UpdateEffect> {
         let reader = self.reader()?;
         let mut info = self.store.deployment_info_get(&reader.tenant, deployment).await?;
         info.inputs = inputs.clone();
@@ -109,7 +103,7 @@ impl Session {
                 update_plugins: parameters.update_plugins,
                 ..StartUpdate::default()
             },
-            found: TreePreview::default(),
+            found: UpdateEffect::default(),
             adoptions: Adoptions::default(),
             disconnections: Disconnections::default(),
             secret_values: Vec::new(),
@@ -122,7 +116,7 @@ impl Session {
                 let mut found = walk.found;
                 self.add_on_demand_removals(walk.disconnections, &mut found.affected, &mut found.possibly_affected)
                     .await?;
-                Ok(found.without_duplicates())
+                Ok(without_duplicates(found))
             }
             Err(error) => Err(Error {
                 message: redact_secrets(&error.message, &walk.secret_values),
@@ -133,17 +127,15 @@ impl Session {
     }
 }
 
-impl TreePreview {
-    /// Keeps only the first mention of each instance among the possible effects.
-    fn without_duplicates(mut self) -> Self {
-        let certain = self.affected.iter().filter(|group| is_destructive(group));
-        let mut seen: HashSet<String> = certain.flat_map(|group| group.instance_ids.clone()).collect();
-        for group in &mut self.possibly_affected {
-            group.instance_ids.retain(|id| seen.insert(id.clone()));
-        }
-        self.possibly_affected.retain(|group| !group.instance_ids.is_empty());
-        self
+/// Keeps only the first mention of each instance among the possible effects.
+fn without_duplicates(mut effect: UpdateEffect) -> UpdateEffect {
+    let certain = effect.affected.iter().filter(|group| is_destructive(group));
+    let mut seen: HashSet<String> = certain.flat_map(|group| group.instance_ids.clone()).collect();
+    for group in &mut effect.possibly_affected {
+        group.instance_ids.retain(|id| seen.insert(id.clone()));
     }
+    effect.possibly_affected.retain(|group| !group.instance_ids.is_empty());
+    effect
 }
 
 pub(crate) fn is_destructive(group: &AffectedInstances) -> bool {
@@ -586,7 +578,7 @@ async fn preview_child_update(
 }
 
 /// Returns the instances that an update certainly uninstalls, by deployment.
-pub(crate) fn uninstalled_instances<'p>(root: &'p str, preview: &'p TreePreview) -> BTreeMap<&'p str, Vec<&'p str>> {
+pub(crate) fn uninstalled_instances<'p>(root: &'p str, preview: &'p UpdateEffect) -> BTreeMap<&'p str, Vec<&'p str>> {
     let mut by_deployment = BTreeMap::<_, Vec<_>>::new();
     for group in preview.affected.iter().filter(|group| is_destructive(group)) {
         let deployment = group.deployment_id.as_deref().unwrap_or(root);

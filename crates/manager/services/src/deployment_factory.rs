@@ -66,8 +66,11 @@ impl Session {
         })
     }
 
-    /// Checks that every parent deployment named in `labels` is visible to the caller.
-    pub(crate) async fn check_parents(&self, labels: &Labels) -> Result<()> {
+    /// Checks the labels that a deployment gets. Every parent that they name must be visible to the caller.
+    pub(crate) async fn check_new_labels(&self, labels: &Labels) -> Result<()> {
+        if labels.values(conclave_types::APPROVAL_LABEL).next().is_some() {
+            self.check_approvals_are_supported()?;
+        }
         for parent in labels.values(PARENT_KEY) {
             match self
                 .store
@@ -249,7 +252,7 @@ impl DeploymentFactory {
         let declared = evaluate_public_fields(service, reader, &info, declared).await?;
         let declared: EvaluatedFields = stored::read(&declared);
         let labels = requested_labels.with_declared(&declared.labels)?;
-        service.check_parents(&labels).await?;
+        service.check_new_labels(&labels).await?;
         service.check_required_capabilities(&planned.plan, &labels).await?;
         let given_name = non_empty(request.display_name)
             .as_deref()

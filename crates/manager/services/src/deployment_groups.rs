@@ -37,7 +37,7 @@ impl Session {
         self.authorize_string_functions("default_inputs", &request.default_inputs)?;
         let labels = request.labels.as_deref().map(Labels::from_request).transpose()?;
         if let Some(labels) = &labels {
-            self.check_parents(labels).await?;
+            self.check_new_labels(labels).await?;
             self.reject_secrets_in("labels", &labels.free_values(), None).await?;
         }
         let change = GroupChange {

@@ -5,27 +5,28 @@ use std::collections::HashMap;
 use conclave_auth::Permission;
 use conclave_blueprint::deployment::evaluate_settings;
 use conclave_blueprint::{Plan, Value as PlanValue};
-use conclave_executor::{ExecutionGroupRequest, Executor, UpdateDeploymentRequest, UpdatePlan};
+use conclave_executor::{Executor, UpdateDeploymentRequest, UpdatePlan};
 use conclave_model::stored::{self, PlanMetadata};
 use conclave_model::{
-    Deployment, DeploymentId, DeploymentUpdate, ErrorCode, NodeInstance, NodeInstanceId, StartUpdate, Strictness,
-    TenantName, UpdateId,
+    Deployment, DeploymentId, DeploymentUpdate, ErrorCode, NodeInstance, NodeInstanceId, StartUpdate, TenantName,
+    UpdateEffect, UpdateId,
 };
-use conclave_store::{COMPONENT_LABEL, DeploymentInfo, SideEffects, StoreError, WritableResource, check_only};
+use conclave_store::{
+    COMPONENT_LABEL, DeploymentInfo, SideEffects, StoreError, UpdateReview, WritableResource, check_only,
+};
 use conclave_types::ALLOW_REINSTALL_LABEL;
-use uuid::Uuid;
 
-use crate::component_preview::{TreePreview, uninstalled_instances};
+use crate::component_preview::uninstalled_instances;
 use crate::deployment_factory::read_section;
 use crate::{Error, Result, Session, declared_labels, declared_name, default_schedules, input_references};
 
 /// An update that has passed all validation.
-struct PlannedUpdate {
+pub(crate) struct PlannedUpdate {
     target: WritableResource<DeploymentId>,
-    request: UpdateDeploymentRequest,
-    plan: UpdatePlan,
+    pub(crate) request: UpdateDeploymentRequest,
+    pub(crate) plan: UpdatePlan,
     side_effects: SideEffects,
-    preview: TreePreview,
+    pub(crate) preview: UpdateEffect,
 }
 
 /// A deployment before or after an update, as the functions in its labels and its name see it.
@@ -37,6 +38,9 @@ pub(crate) struct Version {
 
 impl Session {
     pub async fn update_start(&self, deployment: DeploymentId, request: StartUpdate) -> Result<DeploymentUpdate> {
+        if !request.preview {
+            self.authorize(Permission::DeploymentUpdateCreate)?;
+        }
         // Planning takes too long for a check. The preview does it.
         if check_only::is_active() {
             self.store
@@ -44,21 +48,30 @@ impl Session {
                 .await?;
             check_only::stop().await;
         }
+        let planned = self.plan_update(deployment, request).await?;
+        let id = self.store_update(planned, None).await;
+        self.update_get(id.map_err(|error| error.conflict_as(ErrorCode::ExistingRunningExecution))?)
+            .await
+    }
+
+    /// Stores a preview, or an update with its execution. `preview_id` is the preview that the update applies.
+    pub(crate) async fn store_update(&self, planned: PlannedUpdate, preview_id: Option<UpdateId>) -> Result<UpdateId> {
         let PlannedUpdate {
             target,
             request,
             plan,
             side_effects,
             preview,
-        } = self.plan_update(deployment, request).await?;
-        let id = self.executor.update_create(&target, &request, plan, side_effects).await;
-        let id = id.map_err(|error| Error::from(error).conflict_as(ErrorCode::ExistingRunningExecution))?;
-        Ok(DeploymentUpdate {
-            affected_instances: preview.affected,
-            possibly_affected_instances: preview.possibly_affected,
-            pending_instances: preview.pending,
-            ..self.update_get(id.into()).await?
-        })
+        } = planned;
+        let review = UpdateReview {
+            effect: Some(preview),
+            preview_id,
+            ..UpdateReview::default()
+        };
+        let id = self
+            .executor
+            .update_create(&target, &request, plan, side_effects, review);
+        Ok(id.await?.into())
     }
 
     /// Returns an update with its plan. Lists omit the plan, because it is as large as the deployment.
@@ -68,6 +81,10 @@ impl Session {
         update.deployment_plan = details.plan;
         update.labels_to_delete = details.former_labels;
         update.new_display_name = details.new_display_name;
+        let effect = details.effect;
+        update.affected_instances = effect.affected;
+        update.possibly_affected_instances = effect.possibly_affected;
+        update.pending_instances = effect.pending;
         update.old_given_inputs = match details.old_given_inputs {
             Some(recorded) => Some(recorded),
             None => Some(self.infer_old_given_inputs(&update).await?),
@@ -85,48 +102,12 @@ impl Session {
         }
     }
 
-    /// Updates the deployments of a group, each in its own execution. A deployment that cannot be updated gets an
-    /// execution that has already failed.
-    pub(crate) async fn update_all(&self, request: &ExecutionGroupRequest) -> Result<Uuid> {
-        self.authorize(Permission::DeploymentUpdateCreate)?;
-        let mut group = None;
-        let mut rejected = Vec::new();
-        // Updates are planned sequentially, because each plan is as large as its deployment.
-        for deployment in self.executor.group_deployments(request).await? {
-            let start = async {
-                let parameters =
-                    conclave_model::parse("", request.parameters_of(&deployment).into(), Strictness::Strict)?;
-                let mut update = self.plan_update(deployment.clone(), parameters).await?;
-                if group.is_none() {
-                    group = Some(self.executor.group_create_empty(request).await?);
-                }
-                update.request.group = group;
-                let created =
-                    self.executor
-                        .update_create(&update.target, &update.request, update.plan, update.side_effects);
-                Ok::<_, Error>(created.await?)
-            };
-            match start.await {
-                Err(error) if error.is_transient() => return Err(error),
-                Err(error) => rejected.push((deployment, error)),
-                Ok(_) => {}
-            }
-        }
-        let Some(group) = group else {
-            let first = rejected.into_iter().next().map(|(_, error)| error);
-            return Err(first.unwrap_or_else(|| Error::bad_request("there are no deployments to update")));
-        };
-        let rejected = rejected
-            .into_iter()
-            .map(|(deployment, error)| (deployment, error.message));
-        self.executor
-            .group_add_rejected(group, request, rejected.collect())
-            .await?;
-        Ok(group)
-    }
-
     /// Validates an update, and computes its plan and its changes to labels and schedules.
-    async fn plan_update(&self, deployment: DeploymentId, mut parameters: StartUpdate) -> Result<PlannedUpdate> {
+    pub(crate) async fn plan_update(
+        &self,
+        deployment: DeploymentId,
+        mut parameters: StartUpdate,
+    ) -> Result<PlannedUpdate> {
         let target = self.modifiable(&deployment).await?;
         let reader = self.reader()?;
         let current: Deployment = self.read(&deployment).await?;
@@ -219,7 +200,7 @@ impl Session {
         let [old, new] = self.versions(request, current, plan).await?;
         let given = self.store.given_record_get(tenant, &current.id).await?.values;
         let changes = declared_labels::changes(self, current, &given, [&old, &new]).await?;
-        self.check_parents(&changes.added).await?;
+        self.check_new_labels(&changes.added).await?;
         let rename = declared_name::change(self, current, &given, [&old, &new]).await?;
         let new_name = rename.as_ref().map(|rename| &rename.to);
         let names = serde_json::json!([new_name, changes.added.free_values()]);

@@ -84,8 +84,9 @@ impl Session {
             } else if let Some(requested) = &request.labels {
                 change.ends_protection = Labels::request_ends_protection(requested)?;
             }
+            self.reject_removal_of_approval_label(&id, &current, &labels)?;
             let added = labels.clone().without(&current);
-            self.check_parents(&added).await?;
+            self.check_new_labels(&added).await?;
             self.reject_secrets_in("labels", &added.free_values(), None).await?;
             change.labels = Some(labels.replace_stored(current, self.username()));
         } else if change.display_name.is_none() && change.creator.is_none() {

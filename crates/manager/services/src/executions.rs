@@ -3,8 +3,8 @@
 use conclave_executor::{ExecutionGroupRequest, StartError, StartExecutionRequest};
 use conclave_model::{
     ControlExecution, DEFAULT_WAIT_AFTER_FAIL, DeleteExecutions, DeletedExecutions, Execution, ExecutionAction,
-    ExecutionDetails, ExecutionGroup, ExecutionGroupId, ExecutionId, ExecutionStatus, StartExecution,
-    StartExecutionGroup, UpdateExecutionGroup, non_empty,
+    ExecutionDetails, ExecutionGroup, ExecutionGroupId, ExecutionId, ExecutionStatus, GROUP_UPDATE_WORKFLOW,
+    StartExecution, StartExecutionGroup, UpdateExecutionGroup, non_empty,
 };
 use conclave_runtime::clock;
 use conclave_schedules::parse_schedule_time;
@@ -17,8 +17,6 @@ use crate::{Error, Result, Session};
 
 /// Default number of a group's executions that run concurrently.
 const DEFAULT_CONCURRENCY: i32 = 5;
-/// The workflow that clients use to update several deployments.
-const GROUP_UPDATE_WORKFLOW: &str = "csys_update_deployment";
 
 impl Session {
     pub async fn execution_get(&self, id: ExecutionId) -> Result<ExecutionDetails> {
@@ -179,6 +177,7 @@ impl Session {
         for parameters in per_deployment.chain([&request.default_parameters]) {
             self.authorize_operation_inputs(parameters)?;
         }
+        let default_max_failures = i32::from(request.workflow_id == GROUP_UPDATE_WORKFLOW);
         let request = ExecutionGroupRequest {
             principal: self.principal.clone(),
             tenant: self.tenant()?.to_owned(),
@@ -190,6 +189,7 @@ impl Session {
             allow_custom_parameters: false,
             force: request.force,
             concurrency: request.concurrency.unwrap_or(DEFAULT_CONCURRENCY),
+            max_failures: request.max_failures.unwrap_or(default_max_failures),
         };
         self.record_secrets_sent_to_group(&request).await?;
         let id = match request.workflow.as_str() {
@@ -202,7 +202,7 @@ impl Session {
     }
 
     /// Checks that the caller may change a group and all of its executions.
-    async fn modifiable_group(&self, id: ExecutionGroupId) -> Result<WritableResource<ExecutionGroupId>> {
+    pub(crate) async fn modifiable_group(&self, id: ExecutionGroupId) -> Result<WritableResource<ExecutionGroupId>> {
         let target = self.modifiable(&id).await?;
         let id = id.to_string();
         let count = async |scope| {
@@ -244,6 +244,7 @@ impl Session {
         let target = self.modifiable_group(id).await?;
         let change = ExecutionGroupChange {
             concurrency: request.concurrency,
+            max_failures: request.max_failures,
             success_group: request.success_group_id.map(Into::into),
             failure_group: request.failure_group_id.map(Into::into),
         };

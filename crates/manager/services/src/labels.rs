@@ -7,7 +7,7 @@ use conclave_model::{JsonObject, Label};
 use conclave_runtime::clock;
 use conclave_store::COMPONENT_LABEL;
 use conclave_store::PROTECTION_LABEL;
-use conclave_types::ALLOW_REINSTALL_LABEL;
+use conclave_types::{ALLOW_REINSTALL_LABEL, APPROVAL_LABEL, UPDATE_BATCH_LABEL};
 use serde_json::Value;
 use unicode_normalization::UnicodeNormalization;
 
@@ -27,7 +27,7 @@ const PROTECTION_MARKER_KEY: &str = "csys-protection-marker";
 /// Prefix of the keys that are reserved for the manager.
 const RESERVED_PREFIX: &str = "csys-";
 /// The reserved keys that users may set.
-pub const ALLOWED_RESERVED_KEYS: [&str; 13] = [
+pub const ALLOWED_RESERVED_KEYS: [&str; 15] = [
     "csys-obj-name",
     "csys-obj-type",
     "csys-env-type",
@@ -41,6 +41,8 @@ pub const ALLOWED_RESERVED_KEYS: [&str; 13] = [
     CONSUMER_KEY,
     PROTECTION_LABEL,
     ALLOW_REINSTALL_LABEL,
+    APPROVAL_LABEL,
+    UPDATE_BATCH_LABEL,
 ];
 /// The keys for geographic coordinates, each with its maximum absolute value in degrees.
 const COORDINATE_LIMITS: [(&str, f64); 2] = [("csys-location-lat", 90.0), ("csys-location-long", 180.0)];
@@ -170,6 +172,15 @@ impl Labels {
             return Err(Error::bad_request(format!(
                 "the value {value:?} of label {key} must be \"true\": delete the label to turn the protection off"
             )));
+        }
+        if key == APPROVAL_LABEL && value != "true" {
+            return Err(Error::bad_request(format!(
+                "the value {value:?} of label {key} must be \"true\""
+            )));
+        }
+        if key == UPDATE_BATCH_LABEL {
+            let batch = value.parse::<conclave_executor::UpdateBatch>();
+            batch.map_err(|error| Error::bad_request(error.to_string()))?;
         }
         let is_out_of_range = |max: f64| !value.parse().is_ok_and(|degrees: f64| degrees.abs() <= max);
         if let Some((_, max)) = COORDINATE_LIMITS

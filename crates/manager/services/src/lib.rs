@@ -7,6 +7,7 @@
 
 mod affected;
 mod agents;
+mod approvals;
 mod blueprint_parser;
 mod blueprint_upload;
 mod blueprints;
@@ -58,6 +59,7 @@ mod policies;
 mod required_capabilities;
 mod resolver;
 mod revealed_secrets;
+mod rollouts;
 pub mod rules;
 mod schedule_spec;
 mod schedules;
@@ -74,6 +76,7 @@ mod sites;
 mod snapshots;
 mod staging;
 mod storage_quota;
+mod stored_previews;
 mod summary;
 mod tenants;
 mod url_imports;

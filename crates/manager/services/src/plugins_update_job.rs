@@ -202,7 +202,13 @@ impl Services {
         // A plugin's YAML file can declare labels, and the inputs from which a name or a schedule is derived.
         let side_effects = session.side_effects(request, &current, &plan).await?;
         self.executor
-            .update_create(&target, request, plan, side_effects)
+            .update_create(
+                &target,
+                request,
+                plan,
+                side_effects,
+                conclave_store::UpdateReview::default(),
+            )
             .await?;
         Ok(())
     }

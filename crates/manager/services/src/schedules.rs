@@ -53,7 +53,7 @@ impl Session {
                 .schedule_get(deployment.tenant(), deployment.id(), &id)
                 .await?;
             let spec = update_schedule_spec(request.clone(), stored.spec.clone(), clock::now())?;
-            self.check_editor(&stored, &spec)?;
+            self.check_editor(&deployment, &stored, &spec).await?;
             if spec.since != stored.spec.since || spec.rule != stored.spec.rule {
                 reject_if_never_due(&spec, clock::now())?;
             }
@@ -94,7 +94,12 @@ impl Session {
 
     /// Checks that the caller may make this change. A schedule runs with its creator's permissions, so users who may
     /// have fewer can only disable it.
-    fn check_editor(&self, stored: &StoredSchedule, new: &ScheduleSpec) -> Result<()> {
+    async fn check_editor(
+        &self,
+        deployment: &conclave_store::WritableResource<DeploymentId>,
+        stored: &StoredSchedule,
+        new: &ScheduleSpec,
+    ) -> Result<()> {
         let only_disables = !new.enabled
             && *new
                 == ScheduleSpec {
@@ -102,7 +107,19 @@ impl Session {
                     next: new.next,
                     ..stored.spec.clone()
                 };
-        if only_disables || self.user_id() == stored.creator || self.authorize(Permission::Administrators).is_ok() {
+        if only_disables || self.user_id() == stored.creator {
+            return Ok(());
+        }
+        if self.authorize(Permission::Administrators).is_ok() {
+            // The editor could otherwise approve a request that only carries the creator's name.
+            let has_other_request = new.workflow != stored.spec.workflow || new.parameters != stored.spec.parameters;
+            if has_other_request && self.store.requires_approval(deployment).await? {
+                return Err(Error::forbidden(format!(
+                    "the deployment requires approvals, so only `{}` can change the workflow or the parameters of the \
+                     schedule `{}`; create a schedule of your own",
+                    stored.owner.user, stored.id
+                )));
+            }
             return Ok(());
         }
         Err(Error::forbidden(format!(

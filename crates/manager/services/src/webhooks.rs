@@ -49,7 +49,14 @@ struct Payload<'a> {
 impl Session {
     pub async fn webhook_put(&self, name: New<WebhookName>, request: PutWebhook) -> Result<Webhook> {
         let tenant = self.writable_tenant()?;
-        let events = request.events.unwrap_or_else(|| DEFAULT_EVENTS.into());
+        let events = request.events.unwrap_or_else(|| {
+            let approvals = self.check_approvals_are_supported().ok();
+            let approvals = approvals.map(|()| WebhookEventType::ApprovalRequested);
+            DEFAULT_EVENTS.into_iter().chain(approvals).collect()
+        });
+        if events.contains(&WebhookEventType::ApprovalRequested) {
+            self.check_approvals_are_supported()?;
+        }
         if events.is_empty() || events.len() > MAX_FILTER_ITEMS || events.contains(&WebhookEventType::Test) {
             return Err(Error::bad_request(
                 "events: at least one type is expected, and `webhook.test` is not allowed",

@@ -15,8 +15,7 @@ use crate::{Result, Session};
 impl Session {
     pub async fn execution_preview(&self, request: StartExecution) -> Result<WorkflowPreview> {
         self.authorize_operation_inputs(&request.parameters)?;
-        let id = &request.deployment_id;
-        let deployment = self.modifiable(id).await?;
+        let deployment = self.modifiable(&request.deployment_id).await?;
         self.reject_protected_uninstall(&request).await?;
         let start = StartExecutionRequest {
             deployment,
@@ -30,6 +29,11 @@ impl Session {
             scheduled_for: None,
             wait_after_fail: DEFAULT_WAIT_AFTER_FAIL,
         };
+        self.preview_workflow(start).await
+    }
+
+    pub(crate) async fn preview_workflow(&self, start: StartExecutionRequest) -> Result<WorkflowPreview> {
+        let id = &start.deployment.id().clone();
         let planned = self.executor.preview(start).await?;
         let mut preview = planned.preview;
         for groups in [

@@ -70,6 +70,7 @@ pub use deployments::health_records::{Assessor, HealthAssessment, HealthChange, 
 pub use deployments::modifications::NewModification;
 pub use deployments::node_instances::InstancePatch;
 pub use deployments::on_demand::Disconnection;
+pub use deployments::previews::{StoredPreview, UpdateReview};
 pub use deployments::protection::{PROTECTION_LABEL, Protections};
 pub use deployments::rollbacks::RollbackMarks;
 pub use deployments::updates::{
@@ -81,6 +82,7 @@ pub use directories::{
     DirectoryRequest, HistoryConditions, ObjectLocation, ReplacedVersion, StoredObject,
 };
 pub use error::StoreError;
+pub use executions::approvals::{ApprovalRule, Decision};
 pub use executions::execution_groups::{ExecutionGroupChange, GroupExecution, GroupProgress, NewExecutionGroup};
 pub use executions::execution_ownership::{
     ClaimFilter, ClaimableExecution, ClaimedExecution, DeclaredWorkflow, DeploymentRows, FoldedNode, StoreNotification,
@@ -90,6 +92,7 @@ pub use executions::graphs::{InstanceChange, InstanceCheckResult, Progress, Stor
 pub use executions::masked::Masked;
 pub use executions::plugin_graphs::{RecordedOperation, UnstoredOperationCounts};
 pub use executions::remote_tasks::{RemoteTask, TaskOffer};
+pub use executions::rollouts::FinishedUpdate;
 pub use executions::schedules::{BacklogEntry, DueOccurrence, Occurrence, ScheduleSpec, StoredSchedule};
 pub use executions::steps::{ExecutionEnd, NewGraph, StepCommit};
 pub use executions::worker_leases::{NewLease, TaskLease};

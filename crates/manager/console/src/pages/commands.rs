@@ -26,6 +26,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("POST /executions/* action=kill", "executions cancel * --kill"),
     ("POST /executions/*", "executions $action *"),
     ("POST /execution-groups/*", "executions groups $action *"),
+    ("PATCH /execution-groups/*", "executions groups set-concurrency * $concurrency"),
     ("PUT /deployments/*",
         "deployments create * -b $blueprint_id -i=inputs -n=display_name -s=site_name --labels=labels"),
     ("DELETE /deployments/* force=true", "deployments delete * --force"),

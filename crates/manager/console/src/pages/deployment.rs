@@ -134,6 +134,7 @@ fn render_status(visitor: &Visitor, health: &DeploymentHealth) -> Markup {
             ExecutionStatus::Terminated => "succeeded",
             ExecutionStatus::Failed => "failed",
             ExecutionStatus::Cancelled => "was cancelled",
+            _ if execution.status_display == conclave_model::WAITING_FOR_APPROVAL => "is waiting for approval",
             ExecutionStatus::Queued => "is queued",
             _ => "is running",
         }
@@ -180,12 +181,14 @@ async fn render_actions(
     let failed = health.deployment.last_change.as_ref().filter(|_| health.can_resume);
     let update_path = resource_path("deployment-updates", &visitor.id) + "/update/initiate";
     let update_body = json!({"blueprint_id": deployment.blueprint_id, "skip_reinstall": true});
+    // The route also serves previews, so its own permission does not tell whether the user may update.
+    let may_update = permissions.allows(Permission::DeploymentUpdateCreate);
     let edit_body = json!({"display_name": deployment.display_name});
     let (resume, install, uninstall, update, edit, delete, force_delete) = tokio::join!(
         OptionFuture::from(failed.map(|failed| resume_offer(visitor, failed))),
         OptionFuture::from(is_new.then(|| start("install", false))),
         OptionFuture::from(live.is_some().then(|| start("uninstall", true))),
-        Offer::check(visitor, (Method::POST, update_path, update_body)),
+        OptionFuture::from(may_update.then(|| Offer::check(visitor, (Method::POST, update_path, update_body)))),
         Offer::check(
             visitor,
             (Method::PATCH, resource_path("deployments", &visitor.id), edit_body)
@@ -227,7 +230,9 @@ async fn render_actions(
                 } }
             }
         }
-        (update.render("Update", || html! { a.button href={(url) "/update"} { "Update" } }))
+        @if let Some(offer) = update {
+            (offer.render("Update", || html! { a.button href={(url) "/update"} { "Update" } }))
+        }
         (edit.render("Edit", || html! { a.button href={(url) "/edit"} { "Edit" } }))
         @if live.is_none() { (deletion(visitor, &warning, &delete).render(visitor)) }
         @if needs_force {

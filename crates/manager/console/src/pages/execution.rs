@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use axum::response::Response;
 use conclave_auth::Permission;
 use conclave_model::{
     DeploymentUpdate, Execution, ExecutionDetails, ExecutionStatus, Operation, OperationState, Retry, Setting,
-    summarize_error,
+    WAITING_FOR_APPROVAL, summarize_error,
 };
 use conclave_runtime::clock;
 use jiff::Timestamp;
@@ -15,11 +16,12 @@ use serde::de::IgnoredAny;
 
 use super::commands::render_commands;
 use super::executions::{progress, render_progress_bar, target_name};
-use super::log;
-use super::resume::{RESUME, control_request, resume_button};
+use super::resume::{self, RESUME, control_request, resume_button};
 use super::timeline::{MAX_ROWS, attempts, load_critical_path, render_timeline};
+use super::{approval, log};
 use crate::api::{ApiError, encode, query_string, resource_path};
 use crate::components::{copy_button, render_pairs, render_terminal_text, status_line};
+use crate::form_data::FormData;
 use crate::formatting::{ago, format_duration, format_number, render_time};
 use crate::layout::{Page, Tab};
 use crate::offer::Offer;
@@ -42,16 +44,19 @@ fn actions(details: &ExecutionDetails) -> &'static [(&'static str, &'static str)
 pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
     let instance = visitor.param("instance");
     let log_filters = [("execution_id", visitor.id.as_str()), ("node_instance_id", instance)];
-    let (details, attempts, permissions, log) = tokio::join!(
+    let (details, attempts, permissions, approval, log) = tokio::join!(
         visitor.resource::<ExecutionDetails>("executions"),
         attempts(&visitor),
         visitor.permissions(),
+        approval::load(&visitor),
         log::section(&visitor, &log_filters)
     );
     let mut details = details?;
     let (attempts, total_attempts) = attempts?;
     let permissions = permissions?;
     let log = log?;
+    let approval = approval?;
+    let request_for_approval = Box::pin(approval::render_request(&visitor, approval.as_ref())).await?;
     if let Some(retry) = details
         .execution
         .retry
@@ -113,6 +118,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                 }
             }
         }
+        (request_for_approval)
         div.split.halves {
             div.stack {
                 section aria-labelledby="operations" {
@@ -151,6 +157,7 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
                         (render_time(execution.created_at.0))
                         " by " (execution.owner.created_by.as_deref().unwrap_or_default())
                     }
+                    (approval::render_decision(approval.as_ref()))
                     @if let Some(group) = execution.execution_group_id {
                         dt { "Bulk run" }
                         dd { a href={(visitor.page_url("/executions?group=")) (group)} { (group) } }
@@ -183,6 +190,14 @@ pub(super) async fn page(visitor: Arc<Visitor>) -> Result<Page, ApiError> {
         main,
     )
     .with_activity(execution.ended_at.is_none()))
+}
+
+pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
+    let mut decisions = approval::DECISIONS.iter();
+    match decisions.find(|(decision, ..)| *decision == fields.get("action")) {
+        Some((decision, ..)) => approval::decide(visitor, decision, &fields).await,
+        None => resume::submit(visitor, fields).await,
+    }
 }
 
 /// Returns the page that previews an update to the blueprint and inputs from before this update.
@@ -246,6 +261,7 @@ fn render_status(details: &ExecutionDetails, now: Timestamp) -> Markup {
         .map_or_else(|| summarize_error(&execution.error), Retry::summary);
     let details = html! {
         @if let Some(retry) = &execution.retry { (describe_retry(retry, now)) }
+        @else if execution.status_display == WAITING_FOR_APPROVAL {}
         @else if let Some(wait) = waits_for.first() {
             "Waiting for " (wait.what)
             @if let Some(until) = wait.until { ", " (render_time(until.0)) }

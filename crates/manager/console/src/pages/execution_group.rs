@@ -1,16 +1,16 @@
-//! The progress of a bulk run, and the button that cancels all of its executions.
+//! The progress of a bulk run, and the buttons that continue, cancel or revert it.
 
 use std::sync::Arc;
 
 use axum::response::Response;
-use conclave_model::ExecutionGroup;
-use futures::future::try_join_all;
+use conclave_model::{ExecutionGroup, GROUP_UPDATE_WORKFLOW};
+use futures::future::{OptionFuture, try_join_all};
 use http::Method;
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use super::actions::redirect_or_error;
+use super::actions::{Confirmation, redirect_or_error};
 use super::commands::render_commands;
 use super::executions::status_query;
 use crate::api::{ApiError, ApiRequest, encode, resource_path, total};
@@ -23,12 +23,17 @@ use crate::visitor::Visitor;
 
 /// The status filters of the list that together cover all executions.
 const STATUSES: [&str; 5] = ["succeeded", "failed", "cancelled", "running", "waiting"];
+const REVERT: &str = "Revert";
 
 pub(super) struct GroupProgress {
     group: ExecutionGroup,
     /// The number of executions for each of [`STATUSES`].
     counts: Vec<usize>,
     cancellation: Offer,
+    /// Present while failures have paused the group.
+    continuation: Option<Offer>,
+    /// Present for an update.
+    revert: Option<Offer>,
 }
 
 impl GroupProgress {
@@ -38,10 +43,18 @@ impl GroupProgress {
             let query = [status_query(status), &selection].concat();
             Ok::<_, ApiError>(total(&visitor.api.list::<IgnoredAny>("/executions", &query).await?))
         };
+        let group: ExecutionGroup = visitor.api.get(&resource_path("execution-groups", id), &[]).await?;
+        let continuation = group
+            .paused_concurrency
+            .map(|concurrency| continue_request(id, concurrency));
+        let revert = (group.workflow_id == GROUP_UPDATE_WORKFLOW).then(|| revert_request(id));
+        let check = |request| Offer::check(visitor, request);
         Ok(Self {
-            group: visitor.api.get(&resource_path("execution-groups", id), &[]).await?,
             counts: try_join_all(STATUSES.map(count)).await?,
-            cancellation: Offer::check(visitor, cancel_request(id)).await,
+            cancellation: check(cancel_request(id)).await,
+            continuation: OptionFuture::from(continuation.map(check)).await,
+            revert: OptionFuture::from(revert.map(check)).await,
+            group,
         })
     }
 
@@ -55,7 +68,9 @@ impl GroupProgress {
     }
 
     pub(super) fn render_status(&self) -> Markup {
-        let (icon, caption) = if self.is_active() {
+        let (icon, caption) = if self.is_active() && self.continuation.is_some() {
+            (StatusIcon::Warning, "is paused after a failure")
+        } else if self.is_active() {
             (StatusIcon::InProgress, "is running")
         } else if self.count("failed") > 0 {
             (StatusIcon::Failed, "has failures")
@@ -66,21 +81,54 @@ impl GroupProgress {
         };
         let counts = STATUSES.iter().zip(&self.counts).filter(|(_, count)| **count > 0);
         let parts = Vec::from_iter(counts.map(|(status, count)| format!("{} {status}", format_number(*count))));
-        let status = format!("The bulk {} {caption}.", self.group.workflow_id);
+        let workflow = match self.group.workflow_id.as_str() {
+            GROUP_UPDATE_WORKFLOW => "update",
+            workflow => workflow,
+        };
+        let status = format!("The bulk {workflow} {caption}.");
         status_line(icon, status, parts.join(", "))
     }
 
     pub(super) fn render_actions(&self, visitor: &Visitor) -> Markup {
-        let form = || {
-            html! { form.row method="post" {
-                button name="group" value=(self.group.id) data-result="The bulk run is being cancelled." {
-                    "Cancel all"
-                }
-                (render_commands(visitor, std::slice::from_ref(&self.cancellation.request)))
+        let offers = self.continuation.iter().chain([&self.cancellation]);
+        let available = offers.filter(|offer| offer.is_available());
+        let commands = Vec::from_iter(available.map(|offer| offer.request.clone()));
+        let id = self.group.id.to_string();
+        let revert = self.revert.as_ref().filter(|_| self.count("succeeded") > 0);
+        let revert = revert.map(|offer| Confirmation {
+            caption: REVERT,
+            target: &id,
+            name: "update",
+            warning: "The remaining updates are cancelled, and the updated deployments return to their previous \
+                blueprints and inputs. Instances that the update has added are deleted, with their data.",
+            done: "Reverting the",
+            offer,
+        });
+        html! { div.row {
+            @if let Some(revert) = revert { (revert.render(visitor)) }
+            @if self.is_active() { form.row method="post" {
+                input type="hidden" name="group" value=(id);
+                @if let Some(offer) = &self.continuation { (offer.render("Continue", || html! {
+                    button name="concurrency" value=[self.group.paused_concurrency]
+                        data-result="The bulk run continues." { "Continue" }
+                })) }
+                (self.cancellation.render("Cancel all", || html! {
+                    button name="action" value="cancel" data-result="The bulk run is being cancelled." { "Cancel all" }
+                }))
+                (render_commands(visitor, &commands))
             } }
-        };
-        html! { @if self.is_active() { (self.cancellation.render("Cancel all", form)) } }
+        } }
     }
+}
+
+fn continue_request(group: &str, concurrency: i32) -> ApiRequest {
+    let path = resource_path("execution-groups", group);
+    (Method::PATCH, path, json!({"concurrency": concurrency}))
+}
+
+fn revert_request(group: &str) -> ApiRequest {
+    let path = resource_path("execution-groups", group) + "/revert";
+    (Method::POST, path, json!({}))
 }
 
 fn cancel_request(group: &str) -> ApiRequest {
@@ -88,9 +136,20 @@ fn cancel_request(group: &str) -> ApiRequest {
     (Method::POST, path, json!({"action": "cancel"}))
 }
 
-pub(super) async fn cancel(visitor: Arc<Visitor>, fields: FormData) -> Response {
+pub(super) async fn submit(visitor: Arc<Visitor>, fields: FormData) -> Response {
+    let url = |group: String| visitor.page_url(&format!("/executions?group={}", encode(&group)));
+    let shown_group = act(&visitor, &fields).await;
+    redirect_or_error(&visitor, shown_group.map(url)).await
+}
+
+/// Sends the request of a button, and returns the group that shows its result.
+async fn act(visitor: &Visitor, fields: &FormData) -> Result<String, ApiError> {
     let group = fields.get("group");
-    let result = visitor.api.execute(cancel_request(group)).await;
-    let url = visitor.page_url(&format!("/executions?group={}", encode(group)));
-    redirect_or_error(&visitor, result.map(|()| url)).await
+    let request = match fields.get("concurrency").parse() {
+        _ if fields.get("action") == REVERT => revert_request(fields.get("of")),
+        Ok(concurrency) => continue_request(group, concurrency),
+        Err(_) => cancel_request(group),
+    };
+    let group: ExecutionGroup = visitor.api.send(request).await?;
+    Ok(group.id.to_string())
 }

@@ -2,7 +2,9 @@
 
 mod actions;
 mod add_node;
+mod affected;
 mod api_reference;
+mod approval;
 mod audit;
 mod availability;
 mod blueprint;
@@ -114,11 +116,11 @@ pub(crate) fn routes() -> Router<Console> {
         )
         .route(
             "/executions",
-            view(|visitor| executions::page(visitor).boxed()).post(execution_group::cancel),
+            view(|visitor| executions::page(visitor).boxed()).post(execution_group::submit),
         )
         .route(
             "/executions/{id}",
-            view(|visitor| execution::page(visitor).boxed()).post(resume::submit),
+            view(|visitor| execution::page(visitor).boxed()).post(execution::submit),
         )
         .route("/executions/{id}/resume", view(|visitor| resume::page(visitor).boxed()))
         .route(

@@ -19,7 +19,10 @@ pub type FileDigests = BTreeMap<String, String>;
 
 /// The paths of the files that two blueprints do not share, and of the directories that contain them.
 #[derive(Debug, Clone, Default)]
-pub struct ChangedFiles(HashSet<String>);
+pub struct ChangedFiles {
+    paths: HashSet<String>,
+    new_digests: FileDigests,
+}
 
 impl ChangedFiles {
     /// Compares two blueprints, whose digests must be of the same kind. A blueprint from a snapshot may have no files,
@@ -27,8 +30,9 @@ impl ChangedFiles {
     #[must_use]
     pub fn between(old: &FileDigests, new: &FileDigests) -> Self {
         let mut paths = HashSet::new();
+        let new_digests = new.clone();
         if old.is_empty() || new.is_empty() {
-            return Self(paths);
+            return Self { paths, new_digests };
         }
         for path in old.keys().chain(new.keys()) {
             if old.get(path) != new.get(path) {
@@ -37,13 +41,18 @@ impl ChangedFiles {
                 paths.insert(path.clone());
             }
         }
-        Self(paths)
+        Self { paths, new_digests }
+    }
+
+    /// Returns the new blueprint's files. There are none if the deployment keeps its blueprint.
+    pub(super) fn new_digests(&self) -> &FileDigests {
+        &self.new_digests
     }
 
     /// Returns the changed paths that each node names. `plan` is the deployment's new plan.
     pub(super) fn by_node(&self, plan: &Plan) -> BTreeMap<String, BTreeSet<String>> {
         let mut by_node = BTreeMap::new();
-        if self.0.is_empty() {
+        if self.paths.is_empty() {
             return by_node;
         }
         let nodes: HashMap<&str, &Node> = plan.nodes.iter().map(|node| (&*node.name, node)).collect();
@@ -65,7 +74,7 @@ impl ChangedFiles {
         }
         let parts = text.split('/').filter(|part| !["", "."].contains(part));
         let path = Vec::from_iter(parts).join("/");
-        self.0.contains(&path).then_some(path)
+        self.paths.contains(&path).then_some(path)
     }
 }
 

@@ -3,6 +3,7 @@
 mod changed_files;
 mod changed_inputs;
 mod components;
+mod fingerprint;
 mod given_inputs;
 mod outcome;
 mod plan;
@@ -12,7 +13,7 @@ use std::collections::HashSet;
 
 use conclave_auth::{new_execution_token, secret_hash};
 use conclave_model::{BlueprintId, DEFAULT_WAIT_AFTER_FAIL, DeploymentId, StartUpdate, TenantName};
-use conclave_store::WritableResource;
+use conclave_store::{ApprovalRule, UpdateReview, WritableResource};
 use conclave_store::{DeploymentRows, NewExecution, NewUpdate, SideEffects, StoreError, StoredBlueprint, TenantUser};
 use conclave_types::ExecutionId;
 use conclave_workflow::{Effect, Phase, UpdateDiff};
@@ -22,6 +23,7 @@ use uuid::Uuid;
 pub use changed_files::ChangedFiles;
 use changed_files::FileDigests;
 pub use components::PlannedComponent;
+pub use fingerprint::comparable_effect;
 pub use plan::UpdatePlan;
 pub use preview::{Preview, preview_creation};
 
@@ -154,7 +156,8 @@ impl Executor {
         plan_in_background(rows, given_inputs, declared, parameters, secrets, files, None).await
     }
 
-    /// Stores a planned update and returns its ID. Unless it is a preview, some manager then runs it.
+    /// Stores a planned update and returns its ID. Unless it is a preview, some manager then runs it. `review`
+    /// gets the request and the fingerprint here.
     ///
     /// # Errors
     /// [`StoreError::Conflict`] if another execution of the deployment is active.
@@ -164,6 +167,7 @@ impl Executor {
         request: &UpdateDeploymentRequest,
         plan: UpdatePlan,
         side_effects: SideEffects,
+        review: UpdateReview,
     ) -> Result<String, StoreError> {
         let tenant = &request.reader.tenant;
         let deployment = &request.deployment;
@@ -186,6 +190,11 @@ impl Executor {
             side_effects,
             plugins_update: request.plugins_update,
             planned: plan.start.planned,
+            review: UpdateReview {
+                request: request.parameters.preview.then(|| request.parameters.clone()),
+                fingerprint: Some(json!(plan.fingerprint)),
+                ..review
+            },
         };
         let parameters = json!(UpdateParameters {
             settings,
@@ -204,6 +213,7 @@ impl Executor {
             ignore_dependents: request.parameters.force,
             // A plugin update waits for a busy deployment.
             queue: request.plugins_update.is_some(),
+            approval: ApprovalRule::IfLabelled,
             scheduled_for: None,
             group: request.group,
             wait_after_fail: DEFAULT_WAIT_AFTER_FAIL,
@@ -254,6 +264,12 @@ impl Run {
                     group: None,
                 };
                 let plan = self.plan_update_with_retry(&request).await?;
+                let accepted = self.retry(|| store.accepted_fingerprint(claim)).await?;
+                if let Some(change) = accepted.and_then(|accepted| plan.fingerprint.change_since(&accepted)) {
+                    return Err(StopReason::Fatal(format!(
+                        "the update has changed nothing, because {change} since its preview. Request it again"
+                    )));
+                }
                 self.retry(|| store.update_start(claim, &plan.start)).await?;
             }
             Effect::StartUpdate => {}

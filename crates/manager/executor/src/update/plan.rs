@@ -22,6 +22,7 @@ use super::UpdateParameters;
 use super::changed_files::ChangedFiles;
 use super::changed_inputs::InputChange;
 use super::components::{replaced_instances, unfinished_components};
+use super::fingerprint::Fingerprint;
 use super::preview::{Preview, describe_pending, file_steps, pending_steps, preview_update};
 use crate::assumptions::Assumptions;
 use crate::error::{UpdateError, internal_error};
@@ -38,6 +39,7 @@ pub struct UpdatePlan {
     /// The resources that the inputs reference. The caller must verify that they exist.
     pub references: Vec<InputReference>,
     pub preview: Preview,
+    pub fingerprint: Fingerprint,
     pub(super) start: UpdateStart,
 }
 
@@ -61,7 +63,8 @@ pub(super) fn build_update_plan(
     let parameters = &workflow_parameters.settings;
     let deployment = &rows.deployment;
     let before = stored_nodes(rows)?;
-    let declared = Plan::from_json(declared).map_err(internal_error)?;
+    let stored_plan = declared;
+    let declared = Plan::from_json(stored_plan).map_err(internal_error)?;
     let assumed = Assumptions::new(&declared, secrets).for_component(
         rows.deployment
             .labels
@@ -166,8 +169,10 @@ pub(super) fn build_update_plan(
     let forecast = program.forecast(&topology, &effects)?;
     steps.extend(file_steps(&effects.difference, &forecast));
     let pending = describe_pending(&pending, |id| topology.node_of(id));
+    let preview = preview_update(&plan, rows, forecast, pending);
     Ok(UpdatePlan {
-        preview: preview_update(&plan, rows, forecast, pending),
+        fingerprint: Fingerprint::new(rows, old_given_inputs, stored_plan, files, &preview)?,
+        preview,
         references: assumed.into_references(),
         inputs: plan_json["inputs"].clone(),
         start: UpdateStart {

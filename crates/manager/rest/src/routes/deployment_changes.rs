@@ -33,8 +33,9 @@ pub(super) fn routes() -> Vec<Route> {
         /// Returns a deployment update with its plan.
         GET "/deployment-updates/{id}", DeploymentUpdateGet =>
             update(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
-        /// Updates a deployment, or previews the update. The ID is that of the deployment.
-        POST "/deployment-updates/{id}/update/initiate", DeploymentUpdateCreate =>
+        /// Updates a deployment, or previews the update. The ID is that of the deployment. Without `preview`, the
+        /// caller also needs the permission `deployment_update_create`.
+        POST "/deployment-updates/{id}/update/initiate", DeploymentUpdatePreview =>
             Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS).idempotent()
                 .audited("start deployment update", "blueprint_id inputs:keys reset_inputs preview reinstall_list \
                     skip_install skip_uninstall skip_reinstall skip_drift_check skip_heal force_reinstall \
@@ -42,13 +43,17 @@ pub(super) fn routes() -> Vec<Route> {
                     auto_correct_types force allow_reinstall reevaluate_active_statuses")
                 .actions(&[("preview", "true", "preview deployment update")]).checkable();
         /// Updates a deployment, like POST.
-        PUT "/deployment-updates/{id}/update/initiate", DeploymentUpdateCreate =>
+        PUT "/deployment-updates/{id}/update/initiate", DeploymentUpdatePreview =>
             Session::update_start(id: Path, request: Body).expensive().errors(UPDATE_ERRORS).idempotent()
                 .audited("start deployment update", "blueprint_id inputs:keys reset_inputs preview reinstall_list \
                     skip_install skip_uninstall skip_reinstall skip_drift_check skip_heal force_reinstall \
                     reinstall_on_failure ignore_failure install_first update_plugins runtime_only_evaluation \
                     auto_correct_types force allow_reinstall reevaluate_active_statuses")
                 .actions(&[("preview", "true", "preview deployment update")]);
+        /// Starts the update of a stored preview, unless its plan has changed. The ID is that of the preview.
+        POST "/deployment-updates/{id}/apply", DeploymentUpdateCreate =>
+            Session::preview_apply(id: Path).expensive().errors(UPDATE_ERRORS).idempotent()
+                .audited("apply preview", "");
         /// Returns a deployment update. It does nothing else, because the update's workflow finalizes it.
         POST "/deployment-updates/{id}/update/finalize", DeploymentUpdateCreate => Session::update_get(id: Path)
             .audited("finalize deployment update", "");
@@ -96,6 +101,9 @@ async fn update(session: &Session, id: UpdateId, options: GetOptions) -> Result<
         "labels_to_delete",
         "old_given_inputs",
         "new_display_name",
+        "affected_instances",
+        "possibly_affected_instances",
+        "pending_instances",
     ];
     let json = if include.omits(&omitted_by_lists) {
         object::stored_fields::<DeploymentUpdate>(session, id, &include).await?

@@ -54,6 +54,14 @@ pub(super) fn routes() -> Vec<Route> {
                 ("action", "resume", "resume execution"),
                 ("action", "force-resume", "force-resume execution"),
             ]).checkable();
+        /// Returns an execution's request for approval, with its preview.
+        GET "/executions/{id}/approval", ExecutionGet => Session::approval_get(id: Path).uncached();
+        /// Approves another user's execution, which then begins.
+        POST "/executions/{id}/approve", ExecutionApprove => Session::approval_decide[true](id: Path, request: Body)
+            .audited("approve execution", "comment").checkable();
+        /// Rejects another user's execution, which then fails without running.
+        POST "/executions/{id}/reject", ExecutionApprove => Session::approval_decide[false](id: Path, request: Body)
+            .audited("reject execution", "comment").checkable();
         /// Returns whether an execution has left the queue.
         GET "/executions/{id}/should-start", ExecutionShouldStart => Session::execution_should_start(id: Path);
         /// Lists execution groups.
@@ -62,7 +70,7 @@ pub(super) fn routes() -> Vec<Route> {
         POST "/execution-groups", ExecutionGroupCreate =>
             Session::execution_group_start(request: Body).errors(START_ERRORS).idempotent()
                 .audited("start execution group", "workflow_id deployment_group_id deployment_ids \
-                    default_parameters:keys parameters:keys force concurrency");
+                    default_parameters:keys parameters:keys force concurrency max_failures");
         /// Returns an execution group.
         GET "/execution-groups/{id}", ExecutionGroupGet =>
             object::get<ExecutionGroup>(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
@@ -77,10 +85,15 @@ pub(super) fn routes() -> Vec<Route> {
                     ("action", "resume", "resume execution group"),
                     ("action", "force-resume", "force-resume execution group"),
                 ]).checkable();
-        /// Changes the concurrency or the outcome groups of an execution group.
+        /// Cancels the remaining updates of a group, and starts a group that undoes the successful ones.
+        POST "/execution-groups/{id}/revert", ExecutionGroupCreate =>
+            Session::execution_group_revert(id: Path).errors(START_ERRORS).idempotent()
+                .audited("revert execution group", "").checkable();
+        /// Changes the concurrency, the limit of failures or the outcome groups of an execution group.
         PATCH "/execution-groups/{id}", ExecutionGroupUpdate =>
             Session::execution_group_update(id: Path, request: Body)
-                .audited("update execution group", "concurrency success_group_id failure_group_id");
+                .audited("update execution group", "concurrency max_failures success_group_id failure_group_id")
+                .checkable();
         /// Lists schedules.
         GET "/execution-schedules", ExecutionScheduleList => schedules(selection: Raw);
         /// Returns a schedule with its next occurrences.

@@ -11,8 +11,10 @@ const INSTANCES_SQL: &str = concat!(
     "WITH active AS (
         SELECT deployment_row_id, bool_or(workflow_id IN ('stop', 'start', 'restart', 'uninstall')
                 AND status <> 'queued' AND NOT is_dry_run) AS is_changing
-        FROM executions WHERE status NOT IN ",
+        FROM executions e WHERE status NOT IN ",
     ended!("scheduled"),
+    " AND NOT ",
+    is_parked!("e"),
     " GROUP BY 1),
     restarting AS (
         SELECT DISTINCT w.deployment, stops.host FROM unnest($1::bigint[]) w (deployment),

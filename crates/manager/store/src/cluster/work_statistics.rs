@@ -14,12 +14,13 @@ use crate::{HostCache, Store, StoreError};
 
 /// Version 0.4 stored records of health but no summaries, so a record counts until its deployment has a summary.
 static STATISTICS_SQL: LazyLock<String> = LazyLock::new(|| {
+    let is_parked = is_parked!("e");
     format!(
         "
     WITH active AS (
         SELECT status, greatest(created_at, scheduled_for, resumed_at) AS since,
             status IN ('queued', 'pending') OR status = 'scheduled' AND scheduled_for <= now() AS is_queued
-        FROM executions WHERE status NOT IN {ENDED}),
+        FROM executions e WHERE status NOT IN {ENDED} AND NOT {is_parked}),
     pending AS (SELECT created_at FROM health.webhook_deliveries WHERE state = 'pending'),
     stale AS (SELECT DISTINCT deployment_row_id AS row_id FROM health.stale_marks WHERE NOT is_summarized),
     counts AS (

@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use crate::connection::Transaction;
 use crate::deployments::children::HAS_INDEPENDENT_CHILD;
+use crate::executions::approvals::reject_detaching_components;
 use crate::executions::execution_ownership::fence;
 use crate::references::{Excluding, lock_deployments, require_all};
 use crate::users::access::row_visible_condition;
@@ -84,6 +85,9 @@ impl Store {
         let mut client = self.writer(tenant).await?;
         let transaction = client.transaction().await?;
         reject_hidden_targets(&transaction, tenant.reader(), new).await?;
+        if let Some(source) = source.filter(|_| write == DependencyWrite::Replace) {
+            reject_detaching_components(&transaction, source).await?;
+        }
         let creator = tenant.user_id();
         let tenant = tenant.name();
         let source = source.map(WritableResource::id);
@@ -244,6 +248,9 @@ impl Store {
     ) -> Result<(), StoreError> {
         let mut client = self.writer(tenant).await?;
         let transaction = client.transaction().await?;
+        if let Some(source) = source.filter(|_| creator.starts_with("component.")) {
+            reject_detaching_components(&transaction, source).await?;
+        }
         let user = &tenant.reader().user;
         let tenant = tenant.name();
         let source = source.map(WritableResource::id);

@@ -48,6 +48,8 @@ pub struct GroupMember {
     pub deployment: DeploymentId,
     /// Capability names.
     pub capabilities: Vec<String>,
+    /// The order in which the members were added. Version 0.6 has not recorded it.
+    pub position: Option<i64>,
 }
 
 impl Store {
@@ -221,7 +223,7 @@ impl Store {
             .ok_or_else(|| StoreError::not_found("DeploymentGroup", id))?
             .get(0);
         let members = format!(
-            "SELECT d.id AS deployment, ARRAY(SELECT jsonb_object_keys(d.capabilities)) AS capabilities
+            "SELECT d.id AS deployment, ARRAY(SELECT jsonb_object_keys(d.capabilities)) AS capabilities, m.position
             FROM deployment_group_members m
                 JOIN deployments d ON d.row_id = m.deployment_row_id
             WHERE m.group_row_id = $2 AND {} ORDER BY d.id",
@@ -230,7 +232,7 @@ impl Store {
         let result = client.read(&members, &[&reader.tenant, &group, &reader.user]).await?;
         let member = |row: tokio_postgres::Row| {
             from_row! { row => GroupMember,
-                deployment, capabilities
+                deployment, capabilities, position
             }
         };
         Ok(result.into_iter().map(member).collect())
@@ -291,13 +293,16 @@ async fn add_members(
 }
 
 async fn insert_members(transaction: &Transaction<'_>, group: i64, deployments: &[i64]) -> Result<(), StoreError> {
-    let sql = "INSERT INTO deployment_group_members (group_row_id, deployment_row_id) SELECT $1, unnest($2::bigint[])
+    let sql = "INSERT INTO deployment_group_members (group_row_id, deployment_row_id, position)
+        SELECT $1, added.row_id,
+            added.place + (SELECT coalesce(max(position), 0) FROM deployment_group_members WHERE group_row_id = $1)
+        FROM unnest($2::bigint[]) WITH ORDINALITY added (row_id, place) ORDER BY added.place
         ON CONFLICT DO NOTHING";
     transaction.write(sql, &[&group, &deployments]).await.map(drop)
 }
 
 /// Stores a group's labels. Labels that the group no longer has are also removed from its deployments, except for
-/// their deletion protection.
+/// those of deletion protection and approvals.
 async fn relabel(
     transaction: &Transaction<'_>,
     reader: &TenantUser,
@@ -322,15 +327,16 @@ async fn relabel(
     let store = "UPDATE deployment_groups SET labels = $2 WHERE row_id = $1";
     transaction.write(store, &[&group, &labels]).await?;
     let remove_sql = "WITH lost AS (SELECT l ->> 'key' AS key, l ->> 'value' AS value FROM jsonb_array_elements($2) l
-                WHERE l ->> 'key' <> $4
+                WHERE l ->> 'key' <> ALL($4)
             EXCEPT SELECT l ->> 'key', l ->> 'value' FROM jsonb_array_elements($3) l)
         UPDATE deployments d SET labels = (SELECT coalesce(jsonb_agg(l.label ORDER BY l.place), '[]')
                 FROM jsonb_array_elements(d.labels) WITH ORDINALITY l (label, place)
                 WHERE (l.label ->> 'key', l.label ->> 'value') NOT IN (SELECT key, value FROM lost))
         WHERE EXISTS (SELECT FROM lost)
             AND d.row_id IN (SELECT m.deployment_row_id FROM deployment_group_members m WHERE m.group_row_id = $1)";
+    let kept_keys = [crate::PROTECTION_LABEL, conclave_types::APPROVAL_LABEL].as_slice();
     transaction
-        .write(remove_sql, &[&group, &before, &labels, &crate::PROTECTION_LABEL])
+        .write(remove_sql, &[&group, &before, &labels, &kept_keys])
         .await
         .map(drop)
 }
@@ -363,8 +369,8 @@ async fn member_rows(
     members: &GroupMembers,
 ) -> Result<Vec<i64>, StoreError> {
     let sql = format!(
-        "SELECT asked.id, d.row_id FROM unnest($2::text[]) asked (id)
-        LEFT JOIN deployments d ON d.tenant_name = $1 AND d.id = asked.id AND {}",
+        "SELECT asked.id, d.row_id FROM unnest($2::text[]) WITH ORDINALITY asked (id, place)
+        LEFT JOIN deployments d ON d.tenant_name = $1 AND d.id = asked.id AND {} ORDER BY asked.place",
         row_visible_condition("d", "$1", "$3")
     );
     let found = transaction
@@ -378,7 +384,8 @@ async fn member_rows(
     }
     for other in &members.of_groups {
         let other = lock_group(transaction, reader, other).await?;
-        let sql = format!("{MEMBERS} AND {}", row_visible_condition("d", "$2", "$3"));
+        let is_visible = row_visible_condition("d", "$2", "$3");
+        let sql = format!("{MEMBERS} AND {is_visible} ORDER BY m.position NULLS FIRST, d.id");
         let found = transaction.read(&sql, &[&other, &reader.tenant, &reader.user]).await?;
         member_rows.extend(found.into_iter().map(|row| row.get::<_, i64>(0)));
     }

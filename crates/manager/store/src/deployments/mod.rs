@@ -11,6 +11,7 @@ pub(crate) mod health_records;
 pub(crate) mod modifications;
 pub(crate) mod node_instances;
 pub(crate) mod on_demand;
+pub(crate) mod previews;
 pub(crate) mod protection;
 pub(crate) mod rollbacks;
 mod update_labels;
@@ -211,11 +212,9 @@ impl Store {
         }
         record_change(&transaction, target, change).await?;
         let sql = "UPDATE deployments SET display_name = coalesce($4, display_name),
-                labels = CASE
-                    WHEN $3::jsonb IS NULL THEN labels
-                    WHEN $6 OR $3 @> jsonb_build_array(jsonb_build_object('key', $7::text)) THEN $3
-                    ELSE $3 || jsonb_path_query_array(labels, '$[*] ? (@.key == $key)', jsonb_build_object('key', $7))
-                END,
+                labels = coalesce($3::jsonb || (SELECT coalesce(jsonb_agg(kept), '[]')
+                    FROM jsonb_array_elements(labels) kept WHERE kept ->> 'key' = ANY($6)
+                        AND NOT $3 @> jsonb_build_array(jsonb_build_object('key', kept -> 'key'))), labels),
                 created_by = coalesce($5, created_by), updated_at = now()
             WHERE tenant_name = $1 AND id = $2";
         let DeploymentChange {
@@ -224,6 +223,10 @@ impl Store {
             display_name,
             creator,
         } = change;
+        let mut kept_keys = vec![conclave_types::APPROVAL_LABEL];
+        if !ends_protection {
+            kept_keys.push(crate::PROTECTION_LABEL);
+        }
         let changed = transaction
             .write(
                 sql,
@@ -233,8 +236,7 @@ impl Store {
                     &labels.as_ref().map(Json),
                     display_name,
                     creator,
-                    ends_protection,
-                    &crate::PROTECTION_LABEL,
+                    &kept_keys,
                 ],
             )
             .await?;
@@ -310,10 +312,14 @@ impl Store {
         let live = "SELECT string_agg(id, ', ') FROM node_instances
             WHERE deployment_row_id = $1 AND state NOT IN ('uninitialized', 'deleted')";
         let alive: Option<String> = transaction.read_one(live, &[&row_id]).await?.get(0);
-        if let Some(alive) = alive.filter(|_| !force) {
-            return Err(StoreError::Conflict(format!(
-                "deployment {id} has live nodes: {alive}; uninstall it first, or use force"
-            )));
+        if let Some(alive) = alive {
+            let action = "delete a deployment that is not uninstalled";
+            crate::executions::approvals::reject_unapproved(&transaction, target, action).await?;
+            if !force {
+                return Err(StoreError::Conflict(format!(
+                    "deployment {id} has live nodes: {alive}; uninstall it first, or use force"
+                )));
+            }
         }
         crate::deployments::dependencies::remove_consumer_labels(&transaction, row_id).await?;
         crate::agents::metric_visibility::keep_series_private(&transaction, row_id).await?;

@@ -10,6 +10,7 @@ use crate::connection::Transaction;
 
 use crate::deployments::protection::locked_protections;
 use crate::deployments::{insert_instances, lock_claimed_deployment, lock_deployment};
+use crate::executions::approvals::reject_unapproved;
 use crate::executions::execution_ownership::ClaimedExecution;
 use crate::{NewInstance, Store, StoreError};
 
@@ -142,7 +143,16 @@ impl Store {
         if is_finished && let Some(modification) = transaction.read_opt(started, &[&id]).await? {
             let lists: Value = modification.get(0);
             let protections = locked_protections(&transaction, deployment).await?;
-            protections.check_uninstall(marked(&lists, "removed_and_related", "removed"))?;
+            let removed = Vec::from_iter(marked(&lists, "removed_and_related", "removed"));
+            protections.check_uninstall(removed.iter().copied())?;
+            if !removed.is_empty() {
+                reject_unapproved(
+                    &transaction,
+                    deployment,
+                    "remove instances without the workflow `scale`",
+                )
+                .await?;
+            }
         }
         if !end(&transaction, id, row, is_finished).await? {
             let end = if is_finished { "finish" } else { "rollback" };

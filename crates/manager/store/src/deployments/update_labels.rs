@@ -2,7 +2,7 @@
 //! names, because users can edit the others meanwhile.
 
 use conclave_model::Label;
-use conclave_types::ALLOW_REINSTALL_LABEL;
+use conclave_types::{ALLOW_REINSTALL_LABEL, APPROVAL_LABEL};
 use tokio_postgres::types::Json;
 
 use crate::connection::Transaction;
@@ -46,8 +46,9 @@ impl LabelChanges {
             UpdateStage::Rollback => {
                 std::mem::swap(&mut added, &mut removed);
                 added.retain(|label| contains(&self.at_start, label));
-                // Only a user ends a deletion protection.
-                removed.retain(|label| label.key != PROTECTION_LABEL && !contains(&self.at_start, label));
+                // Only a user ends a safeguard.
+                removed.retain(|label| ![PROTECTION_LABEL, APPROVAL_LABEL].contains(&label.key.as_str()));
+                removed.retain(|label| !contains(&self.at_start, label));
             }
         }
         removed.retain(|label| !contains(&self.of_groups, label));

@@ -1,6 +1,6 @@
 //! Deployment updates, from the request until they are finished or rolled back.
 
-use conclave_model::{DeploymentId, Label, UpdateId};
+use conclave_model::{DeploymentId, Label, UpdateEffect, UpdateId};
 use conclave_types::ExecutionId;
 use serde_json::Value;
 use tokio_postgres::types::Json;
@@ -16,7 +16,7 @@ use crate::deployments::{insert_instances, lock_claimed_deployment, lock_deploym
 use crate::executions::execution_ownership::ClaimedExecution;
 use crate::executions::{NewExecution, insert_execution};
 use crate::references::lock_update_references;
-use crate::{NewInstance, NewNode, Store, StoreError, WritableResource};
+use crate::{NewInstance, NewNode, Store, StoreError, UpdateReview, WritableResource};
 
 /// SQL for the system properties in which an instance keeps the changes that an update has skipped.
 macro_rules! pending_changes {
@@ -49,6 +49,7 @@ pub struct NewUpdate {
     /// The plugins update that this update belongs to.
     pub plugins_update: Option<Uuid>,
     pub planned: PlannedChanges,
+    pub review: UpdateReview,
 }
 
 /// An update's changes to the name, labels and schedules that a blueprint declares for its deployments, in API format.
@@ -83,6 +84,8 @@ pub struct UpdateDetails {
     /// Version 0.6 does not store these inputs.
     pub old_given_inputs: Option<Value>,
     pub new_display_name: Option<String>,
+    /// It is empty for an update of plugins, and for one of version 0.6.
+    pub effect: UpdateEffect,
 }
 
 /// The description of an update that is shown to users.
@@ -190,10 +193,10 @@ impl Store {
                 old_blueprint_id, new_blueprint_id, old_inputs, new_inputs, runtime_only_evaluation, labels_to_create,
                 plan, steps, node_instances,
                 dependents, schedules_to_create, schedules_to_delete, old_given_inputs, old_display_name,
-                new_display_name)
+                new_display_name, request, fingerprint, effect, preview_id)
             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11,
                 $12::jsonb || jsonb_build_object('labels_to_delete', $18::jsonb), $13, $14, $15, $16, $17,
-                $19, $20, $21)";
+                $19, $20, $21, $22, $23, $24, $25)";
         let rename = new.side_effects.rename.as_ref();
         let dependents = dependents(&transaction, deployment).await?;
         transaction
@@ -221,6 +224,10 @@ impl Store {
                     &new.planned.old_given_inputs,
                     &rename.map(|rename| &rename.from),
                     &rename.map(|rename| &rename.to),
+                    &new.review.request.as_ref().map(Json),
+                    &new.review.fingerprint,
+                    &new.review.effect.as_ref().map(Json),
+                    &new.review.preview_id,
                 ],
             )
             .await?;
@@ -248,16 +255,18 @@ impl Store {
     pub async fn update_details_get(&self, id: &UpdateId) -> Result<UpdateDetails, StoreError> {
         let client = self.client().await?;
         let sql = "SELECT CASE WHEN plan ? 'labels_to_delete' THEN plan - 'labels_to_delete' ELSE plan END,
-                coalesce(plan -> 'labels_to_delete', '[]'), old_given_inputs, new_display_name
+                coalesce(plan -> 'labels_to_delete', '[]'), old_given_inputs, new_display_name, effect
             FROM deployment_updates WHERE id = $1";
         let row = client.read_opt(sql, &[&id]).await?;
         let row = row.ok_or_else(|| StoreError::not_found("DeploymentUpdate", id))?;
         let Json(former_labels) = row.get(1);
+        let effect: Option<Json<UpdateEffect>> = row.get("effect");
         Ok(UpdateDetails {
             plan: row.get(0),
             former_labels,
             old_given_inputs: row.get("old_given_inputs"),
             new_display_name: row.get("new_display_name"),
+            effect: effect.map(|Json(effect)| effect).unwrap_or_default(),
         })
     }
 
@@ -433,6 +442,12 @@ pub(crate) const UPDATE_OF_EXECUTION: &str = "FROM deployment_updates u JOIN exe
 pub(crate) const HAS_OTHER_START: &str =
     "(u.state IN ('updating', 'failed') AND (b.id <> u.old_blueprint_id OR d.inputs <> u.old_inputs))";
 
+/// SQL for whether a later request has changed the deployment while that update was paused or not approved.
+const IS_OVERTAKEN: &str = "NOT e.parameters ? 'plugins_update_id' AND EXISTS (
+    SELECT FROM deployment_updates later JOIN executions x ON x.id = later.execution_id
+    WHERE later.deployment_row_id = d.row_id AND later.state = 'successful' AND x.created_at > e.created_at
+        AND (b.id <> u.old_blueprint_id OR d.inputs <> u.old_inputs))";
+
 /// Returns SQL for whether the update with this alias changes the name, labels or schedules.
 fn has_side_effects(update: &str) -> String {
     format!(
@@ -458,7 +473,7 @@ fn has_outdated_side_effects() -> String {
 
 /// Rejects an update that has not started, if it would undo another update that its user has not seen. That is a
 /// resumed update whose deployment has changed, or a queued one that was to keep a blueprint which has been replaced,
-/// or that would leave the wrong labels or schedules.
+/// that would leave the wrong labels or schedules, or that a later request has overtaken.
 /// An update in a group is checked only when its turn comes, so that the other members can still be resumed.
 pub(crate) async fn reject_outdated_update(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
     let has_outdated_side_effects = has_outdated_side_effects();
@@ -466,7 +481,7 @@ pub(crate) async fn reject_outdated_update(transaction: &Transaction<'_>, id: Ex
         "SELECT u.id, d.id {UPDATE_OF_EXECUTION} AND u.state = 'updating' AND e.status <> 'queued' AND CASE
             WHEN e.resume THEN {HAS_OTHER_START}
             ELSE b.id <> u.old_blueprint_id AND u.new_blueprint_id = u.old_blueprint_id
-                OR {has_outdated_side_effects} END"
+                OR {has_outdated_side_effects} OR {IS_OVERTAKEN} END"
     );
     let outdated = transaction.read_opt(&sql, &[&id.0]).await?;
     outdated.map_or(Ok(()), |row| Err(outdated_update(row.get(0), row.get(1))))

@@ -10,9 +10,10 @@ use uuid::Uuid;
 
 use crate::connection::Transaction;
 use crate::deployments::dependents::{Dependents, Interruption, is_provider_being_removed};
+use crate::executions::approvals::needs_approval;
 use crate::executions::execution_states::{ENDED, INACTIVE};
 use crate::executions::superseded::{replan_if_superseded, superseded_reason};
-use crate::{Authority, NewExecution, Store, StoreError, WritableResource};
+use crate::{ApprovalRule, Authority, NewExecution, Store, StoreError, WritableResource};
 
 /// An execution that is to begin.
 #[derive(Debug, Clone)]
@@ -28,8 +29,10 @@ pub(super) struct Candidate {
     is_resumed: bool,
     /// Whether it is a new request, which comes after the executions that are queued already.
     is_new: bool,
-    respects_dependents: bool,
-    requesters: Vec<Uuid>,
+    /// Whether it changes the plan or may delete something, and has no approval yet.
+    may_need_approval: bool,
+    pub(super) respects_dependents: bool,
+    pub(super) requesters: Vec<Uuid>,
 }
 
 #[derive(Debug)]
@@ -41,6 +44,8 @@ pub(super) enum Verdict {
         /// The response to a request that does not want to wait.
         refusal: StoreError,
     },
+    /// It waits for a second user, whether or not the request wants to wait.
+    AskForApproval,
     Refuse(StoreError),
 }
 
@@ -56,6 +61,7 @@ struct Obstacles {
     /// The ID and the workflow of another execution.
     other_execution: Option<(Uuid, String)>,
     is_provider_being_removed: bool,
+    needs_approval: bool,
 }
 
 pub(super) async fn admit(transaction: &Transaction<'_>, candidate: &Candidate) -> Result<Verdict, StoreError> {
@@ -83,11 +89,12 @@ impl Store {
             is_recursive: false,
             is_resumed: false,
             is_new: true,
+            may_need_approval: true,
             respects_dependents: false,
             requesters: Vec::new(),
         };
         match admit(&transaction, &candidate).await? {
-            Verdict::Begin => Ok(()),
+            Verdict::Begin | Verdict::AskForApproval => Ok(()),
             Verdict::Wait { until, .. } => Err(StoreError::Conflict(format!("an update can only begin {until}"))),
             Verdict::Refuse(refusal) => Err(refusal),
         }
@@ -121,6 +128,9 @@ fn decide(candidate: &Candidate, obstacles: Obstacles) -> Verdict {
              workflow `scale` with `-p scalable_entity_name={entity} -p abort_started=true -p delta=0`"
         ));
     }
+    if obstacles.needs_approval {
+        return Verdict::AskForApproval;
+    }
     if let Some((id, workflow)) = obstacles.other_execution.filter(|_| !candidate.is_forced) {
         return Verdict::Wait {
             until: format!("after execution {id} ({workflow})"),
@@ -149,6 +159,7 @@ fn decide(candidate: &Candidate, obstacles: Obstacles) -> Verdict {
 
 async fn find_obstacles(transaction: &Transaction<'_>, candidate: &Candidate) -> Result<Obstacles, StoreError> {
     let is_provider_being_removed = is_provider_being_removed("$1", "$4");
+    let is_parked = is_parked!("x");
     let sql = format!(
         "SELECT other.id AS other_id, other.workflow_id, interrupted.id AS update_id, interrupted.execution_id,
             (SELECT entity FROM deployment_modifications m, jsonb_object_keys(m.modified_nodes) entity
@@ -157,8 +168,9 @@ async fn find_obstacles(transaction: &Transaction<'_>, candidate: &Candidate) ->
                 LIMIT 1) AS unfinished_scaling,
             {is_provider_being_removed} AS is_provider_being_removed
         FROM (SELECT) one
-        LEFT JOIN (SELECT id, workflow_id FROM executions WHERE deployment_row_id = $1 AND id <> $2
-            AND status NOT IN {ENDED} AND status <> 'scheduled' AND ($3 OR status <> 'queued') LIMIT 1) other ON true
+        LEFT JOIN (SELECT id, workflow_id FROM executions x WHERE deployment_row_id = $1 AND id <> $2
+            AND status NOT IN {ENDED} AND status <> 'scheduled' AND (status <> 'queued' OR $3 AND NOT {is_parked})
+            LIMIT 1) other ON true
         LEFT JOIN (SELECT u.id, u.execution_id FROM deployment_updates u JOIN executions e ON e.id = u.execution_id
             WHERE u.deployment_row_id = $1 AND u.before IS NOT NULL AND e.id <> $2 AND e.status IN {INACTIVE}
             LIMIT 1) interrupted ON true"
@@ -185,6 +197,9 @@ async fn find_obstacles(transaction: &Transaction<'_>, candidate: &Candidate) ->
     };
     if candidate.is_resumed {
         obstacles.superseded = superseded_reason(transaction, candidate.id).await?;
+    }
+    if candidate.may_need_approval {
+        obstacles.needs_approval = needs_approval(transaction, candidate.deployment_row, &candidate.requesters).await?;
     }
     // The dependents may be members of the same group that are not inserted yet.
     let is_group_incomplete = candidate.is_new && candidate.group.is_some();
@@ -237,21 +252,10 @@ impl Candidate {
             is_recursive: new.parameters["recursive"] == Value::Bool(true),
             is_resumed: false,
             is_new: true,
+            may_need_approval: new.approval == ApprovalRule::IfLabelled,
             respects_dependents: !new.ignore_dependents,
             requesters: requesters(transaction, &new.deployment).await?,
         })
-    }
-
-    /// Stores the part of a request that the execution's row lacks, for its later starts.
-    pub(super) async fn remember(&self, transaction: &Transaction<'_>) -> Result<(), StoreError> {
-        if self.respects_dependents || !self.requesters.is_empty() {
-            let sql =
-                "INSERT INTO execution_admissions (execution_id, respects_dependents, requesters) VALUES ($1, $2, $3)";
-            transaction
-                .write(sql, &[&self.id.0, &self.respects_dependents, &self.requesters])
-                .await?;
-        }
-        Ok(())
     }
 
     /// Returns those of the stored executions that belong to a deployment.
@@ -259,6 +263,7 @@ impl Candidate {
         let sql = "SELECT e.id, e.workflow_id AS workflow, e.execution_group_id AS group, d.row_id AS deployment_row,
                 d.id AS deployment, u.username AS user, e.is_forced, e.resume AS is_resumed,
                 e.parameters @> '{\"recursive\": true}' AS is_recursive,
+                coalesce(a.approval IN ('if_labelled', 'waiting'), NOT e.is_dry_run) AS may_need_approval,
                 coalesce(a.respects_dependents, false) AS respects_dependents,
                 coalesce(a.requesters, '{}') AS requesters
             FROM executions e JOIN deployments d ON d.row_id = e.deployment_row_id JOIN users u ON u.id = e.created_by
@@ -267,7 +272,7 @@ impl Candidate {
         let candidate = |row: tokio_postgres::Row| {
             from_row! { row => Self,
                 workflow, group, deployment_row, deployment, user, is_forced, is_resumed, is_recursive,
-                respects_dependents, requesters, id: ExecutionId(row.get("id")), is_new: false
+                may_need_approval, respects_dependents, requesters, id: ExecutionId(row.get("id")), is_new: false
             }
         };
         let rows = transaction.read(sql, &[&ids]).await?;

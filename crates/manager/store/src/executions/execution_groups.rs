@@ -8,6 +8,7 @@ use uuid::Uuid;
 use crate::connection::Transaction;
 use crate::executions::execution_states::ENDED;
 use crate::executions::queue::promote;
+use crate::executions::rollouts::{end_pause, lock_in_order};
 use crate::executions::{insert_execution, insert_refusal_event, notify};
 use crate::{NewExecution, ObjectAuthority, Store, StoreError, WritableResource, WritableTenant};
 
@@ -22,6 +23,8 @@ pub struct NewExecutionGroup {
     pub deployment_group: Option<DeploymentGroupId>,
     /// Maximum number of concurrent executions.
     pub concurrency: i32,
+    /// The number of failures at which the group pauses, or 0 for no limit.
+    pub max_failures: i32,
 }
 
 /// A group's execution for one deployment.
@@ -37,6 +40,8 @@ pub struct GroupExecution {
 pub struct ExecutionGroupChange {
     /// Maximum number of concurrent executions.
     pub concurrency: Option<i32>,
+    /// 0 removes the limit.
+    pub max_failures: Option<i32>,
     /// The deployment group to which deployments are added when their execution succeeds.
     pub success_group: Option<DeploymentGroupId>,
     /// The deployment group to which deployments are added when their execution fails.
@@ -72,8 +77,8 @@ impl Store {
             None => (None, "tenant".to_owned()),
         };
         let sql = "INSERT INTO execution_groups (id, tenant_name, visibility, created_by, workflow_id,
-                deployment_group_row_id, concurrency)
-            VALUES ($1, $2, $3, $4, $5, $6, $7)";
+                deployment_group_row_id, concurrency, max_failures)
+            VALUES ($1, $2, $3, $4, $5, $6, $7, nullif($8, 0))";
         transaction
             .write(
                 sql,
@@ -85,6 +90,7 @@ impl Store {
                     &new.workflow,
                     &deployment_group_row,
                     &new.concurrency,
+                    &new.max_failures,
                 ],
             )
             .await?;
@@ -124,11 +130,17 @@ impl Store {
         let id = target.id().0;
         let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
-        let sql =
-            "UPDATE execution_groups SET concurrency = coalesce($3, concurrency) WHERE tenant_name = $1 AND id = $2";
-        let found = transaction.write(sql, &[&tenant, &id, &change.concurrency]).await?;
+        let sql = "UPDATE execution_groups
+            SET concurrency = coalesce($3, concurrency), max_failures = nullif(coalesce($4, max_failures), 0)
+            WHERE tenant_name = $1 AND id = $2";
+        let found = transaction
+            .write(sql, &[&tenant, &id, &change.concurrency, &change.max_failures])
+            .await?;
         if found == 0 {
             return Err(StoreError::not_found("ExecutionGroup", id));
+        }
+        if change.concurrency.is_some_and(|concurrency| concurrency > 0) {
+            end_pause(&transaction, id).await?;
         }
         for (column, group_id) in [
             ("success_group_row_id", &change.success_group),
@@ -168,6 +180,7 @@ impl Store {
         let waiting = "UPDATE executions SET status = 'cancelled', ended_at = now()
             WHERE execution_group_id = $1 AND status IN ('queued', 'scheduled')";
         transaction.write(waiting, &[&id]).await?;
+        end_pause(&transaction, id).await?;
         let from: Vec<&str> = from.iter().map(|status| status.as_str()).collect();
         let running =
             "UPDATE executions SET status = $3 WHERE execution_group_id = $1 AND status = ANY($2) RETURNING id";
@@ -215,7 +228,10 @@ impl Store {
             // The result is ignored: an execution that was resumed concurrently runs as well.
             self.resume(by, execution, &new_token_hash(), reset_started).await?;
         }
-        Ok(())
+        let mut client = self.writer(by).await?;
+        let transaction = client.transaction().await?;
+        end_pause(&transaction, id.0).await?;
+        transaction.commit().await
     }
 
     async fn execution_group_unfinished(&self, tenant: &TenantName, id: Uuid) -> Result<Vec<ExecutionId>, StoreError> {
@@ -242,10 +258,12 @@ async fn deployment_group(
 
 async fn insert_group_executions(
     transaction: &Transaction<'_>,
-    mut executions: Vec<GroupExecution>,
+    executions: Vec<GroupExecution>,
 ) -> Result<(), StoreError> {
-    // Each insert locks its deployment's row. Sorting gives all groups the same lock order.
-    executions.sort_by(|one, other| one.execution.deployment.id().cmp(other.execution.deployment.id()));
+    if let Some(first) = executions.first() {
+        let deployments = Vec::from_iter(executions.iter().map(|member| member.execution.deployment.id().clone()));
+        lock_in_order(transaction, first.execution.deployment.tenant(), &deployments).await?;
+    }
     for member in &executions {
         insert_group_execution(transaction, member).await?;
     }
@@ -267,9 +285,10 @@ async fn insert_group_execution(transaction: &Transaction<'_>, member: &GroupExe
     };
     let failed = "INSERT INTO executions (id, tenant_name, deployment_row_id, workflow_id, parameters, status, error,
             created_by, started_at, ended_at, is_dry_run, allow_custom_parameters, wait_after_fail, is_forced,
-            execution_group_id)
-        SELECT $1, $2, row_id, $4, $5, 'failed', $6, $7, now(), now(), $8, $9, $10, $11, $12 FROM deployments
-        WHERE tenant_name = $2 AND id = $3";
+            execution_group_id, created_at)
+        SELECT $1, $2, row_id, $4, $5, 'failed', $6, $7, statement_timestamp(), statement_timestamp(), $8, $9, $10, $11,
+            $12, statement_timestamp()
+        FROM deployments WHERE tenant_name = $2 AND id = $3";
     let failed = transaction
         .write(
             failed,

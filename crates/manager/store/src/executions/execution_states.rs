@@ -17,6 +17,38 @@ macro_rules! inactive {
     };
 }
 
+/// Condition: the execution with this alias waits for a user's approval.
+macro_rules! awaits_approval {
+    ($execution:literal) => {
+        concat!(
+            "(",
+            $execution,
+            ".status IN ('queued', 'scheduled') AND EXISTS (SELECT FROM execution_admissions decision
+            WHERE decision.execution_id = ",
+            $execution,
+            ".id AND decision.approval = 'waiting' OFFSET 0))"
+        )
+    };
+}
+
+/// Condition: the execution with this alias may wait for a person, because it needs an approval or its group can
+/// pause. That can take days, so it keeps no other execution of its deployment from beginning.
+macro_rules! is_parked {
+    ($execution:literal) => {
+        concat!(
+            "(",
+            awaits_approval!($execution),
+            " OR ",
+            $execution,
+            ".status = 'queued' AND EXISTS (
+            SELECT FROM execution_groups rollout WHERE rollout.id = ",
+            $execution,
+            ".execution_group_id
+                AND rollout.max_failures IS NOT NULL OFFSET 0))"
+        )
+    };
+}
+
 pub(crate) const ENDED: &str = ended!();
 pub(crate) const INACTIVE: &str = inactive!();
 

@@ -5,6 +5,7 @@
 pub(crate) mod execution_states;
 
 pub(crate) mod admission;
+pub(crate) mod approvals;
 pub(crate) mod events;
 pub(crate) mod execution_groups;
 pub(crate) mod execution_ownership;
@@ -15,6 +16,7 @@ pub(crate) mod plugin_graphs;
 pub(crate) mod progress;
 pub(crate) mod queue;
 pub(crate) mod remote_tasks;
+pub(crate) mod rollouts;
 pub(crate) mod schedules;
 pub(crate) mod steps;
 pub(crate) mod stopping;
@@ -30,9 +32,10 @@ use uuid::Uuid;
 use crate::connection::Transaction;
 use crate::deployments::lock_deployment;
 use crate::executions::admission::{Candidate, Verdict, admit, replace_requesters};
+use crate::executions::approvals::{reject_repeated_request, request_approval, reset_for_resume};
 use crate::executions::events::insert_events;
 use crate::executions::remote_tasks::IS_UNSETTLED;
-use crate::{Authority, ObjectAuthority, Store, StoreError, WritableResource};
+use crate::{ApprovalRule, Authority, ObjectAuthority, Store, StoreError, WritableResource};
 
 /// The `NOTIFY` channel that wakes the managers.
 pub(crate) const EXECUTIONS_CHANNEL: &str = "executions";
@@ -60,6 +63,7 @@ pub struct NewExecution {
     pub ignore_dependents: bool,
     /// Whether to wait for the deployment's active execution instead of being rejected.
     pub queue: bool,
+    pub approval: ApprovalRule,
     /// Earliest start time.
     pub scheduled_for: Option<jiff::Timestamp>,
     /// The execution group in which the execution is queued.
@@ -138,7 +142,9 @@ impl Store {
         let mut client = self.writer(by).await?;
         let transaction = client.transaction().await?;
         let from: Vec<&str> = from.iter().map(|status| status.as_str()).collect();
-        let sql = "UPDATE executions SET status = $3, ended_at = CASE WHEN $4 THEN now() ELSE NULL END
+        // `cfy` reports an update as successful unless it has an error.
+        let sql = "UPDATE executions SET status = $3, ended_at = CASE WHEN $4 THEN now() ELSE NULL END,
+                error = CASE WHEN status = 'queued' AND workflow_id = 'update' THEN 'cancelled by a user' ELSE error END
             WHERE id = $1 AND status = ANY($2) AND tenant_name = $5";
         let changed = transaction
             .write(sql, &[&id.0, &from, &to.as_str(), &to.is_final(), tenant])
@@ -186,6 +192,7 @@ impl Store {
             return Ok(false);
         }
         replace_requesters(&transaction, id, by).await?;
+        reset_for_resume(&transaction, id).await?;
         let status = admit_resume(&transaction, id).await?;
         // The user has forced the execution past the obstacles of that time, and not past those that have come since.
         let sql = "UPDATE executions SET status = $3, ended_at = NULL, error = NULL, resume = true, token_hash = $2,
@@ -245,17 +252,25 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
     let deployment_row = lock_deployment(transaction, new.deployment.tenant(), new.deployment.id()).await?;
     let candidate = Candidate::of_request(transaction, new, deployment_row).await?;
     let may_wait = new.queue || new.group.is_some();
-    let (status, waits_until) = match admit(transaction, &candidate).await? {
+    let verdict = admit(transaction, &candidate).await?;
+    let needs_approval = matches!(verdict, Verdict::AskForApproval);
+    if needs_approval {
+        reject_repeated_request(transaction, deployment_row, new).await?;
+    }
+    let (status, waits_until) = match verdict {
         Verdict::Refuse(refusal) => return Err(refusal),
         _ if new.scheduled_for.is_some() => (ExecutionStatus::Scheduled, None),
+        Verdict::AskForApproval => (ExecutionStatus::Queued, None),
         Verdict::Wait { until, .. } if may_wait => (ExecutionStatus::Queued, Some(until)),
         Verdict::Wait { refusal, .. } => return Err(refusal),
         Verdict::Begin if new.group.is_some() => (ExecutionStatus::Queued, None),
         Verdict::Begin => (ExecutionStatus::Pending, None),
     };
     // `now()` would give all executions of a request the same time, and their order would be lost.
-    let insert =
-        "INSERT INTO executions (id, tenant_name, deployment_row_id, workflow_id, parameters, status, created_by,
+    let insert = "WITH admission AS (
+            INSERT INTO execution_admissions (execution_id, respects_dependents, requesters, approval)
+            VALUES ($1, $16, $17, $18))
+        INSERT INTO executions (id, tenant_name, deployment_row_id, workflow_id, parameters, status, created_by,
             is_dry_run, allow_custom_parameters, wait_after_fail, token_hash, scheduled_for, is_forced,
             execution_group_id, created_at)
         VALUES ($1, $2, $3, $4, $5, $11, $6, $7, $8, $9, $10, $12, $13, $14, statement_timestamp())
@@ -279,10 +294,15 @@ pub(crate) async fn insert_execution(transaction: &Transaction<'_>, new: &NewExe
                 &new.force,
                 &new.group,
                 &EXECUTIONS_CHANNEL,
+                &candidate.respects_dependents,
+                &candidate.requesters,
+                &new.approval.as_str(),
             ],
         )
         .await?;
-    candidate.remember(transaction).await?;
+    if needs_approval {
+        request_approval(transaction, &candidate).await?;
+    }
     match waits_until {
         Some(until) => insert_queued_event(transaction, &candidate, &until).await,
         None => Ok(()),
@@ -304,6 +324,10 @@ async fn admit_resume(transaction: &Transaction<'_>, id: ExecutionId) -> Result<
         Verdict::Begin => Ok(ExecutionStatus::Pending),
         Verdict::Wait { until, .. } => {
             insert_queued_event(transaction, &candidate, &until).await?;
+            Ok(ExecutionStatus::Queued)
+        }
+        Verdict::AskForApproval => {
+            request_approval(transaction, &candidate).await?;
             Ok(ExecutionStatus::Queued)
         }
         Verdict::Refuse(refusal) => Err(refusal),

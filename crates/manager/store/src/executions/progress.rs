@@ -17,12 +17,15 @@ impl Store {
         let client = self.client().await?;
         let waits_for_dependents = waits_for_dependents();
         let waits_for_provider = is_provider_being_removed("e.deployment_row_id", "e.workflow_id");
+        let awaits_approval = awaits_approval!("e");
         let sql = format!(
             "WITH e AS (SELECT * FROM executions WHERE id = $1),
             found AS (
                 SELECT 0 AS place, 'its scheduled time' AS what, NULL::uuid AS id, e.created_at AS since,
                     e.scheduled_for AS until
                 FROM e WHERE status = 'scheduled'
+                UNION ALL
+                SELECT -1, 'the approval of another user', NULL, e.created_at, NULL FROM e WHERE {awaits_approval}
                 UNION ALL
                 SELECT 1, 'execution ' || a.id || ' (' || a.workflow_id || ') of the same deployment', a.id,
                     a.created_at, NULL
@@ -36,7 +39,10 @@ impl Store {
                 SELECT 1, 'the uninstall of a deployment whose capabilities this one reads', NULL, e.created_at, NULL
                 FROM e WHERE status = 'queued' AND NOT is_forced AND {waits_for_provider}
                 UNION ALL
-                SELECT 2, CASE g.concurrency WHEN 0 THEN 'its group, which is paused'
+                SELECT 2, CASE WHEN g.concurrency = 0 AND g.paused_concurrency IS NOT NULL
+                        THEN 'its group, which is paused after a failure'
+                    WHEN g.concurrency = 0 THEN 'its group, which is paused'
+                    WHEN g.max_failures IS NOT NULL THEN 'its turn in its group (concurrency ' || g.concurrency || ')'
                     ELSE 'a free slot in its group (concurrency ' || g.concurrency || ')' END, g.id, g.created_at, NULL
                 FROM e JOIN execution_groups g ON g.id = e.execution_group_id
                 WHERE e.status = 'queued' AND NOT {waits_for_dependents}

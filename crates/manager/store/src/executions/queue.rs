@@ -10,8 +10,10 @@ use uuid::Uuid;
 use crate::connection::Transaction;
 use crate::deployments::dependents::{is_provider_being_removed, waits_for_dependents};
 use crate::executions::admission::{Candidate, Verdict, admit};
+use crate::executions::approvals::request_approval;
 use crate::executions::execution_ownership::end_execution;
 use crate::executions::execution_states::INACTIVE;
+use crate::executions::rollouts::{end_of_turn, pause_after_failures};
 use crate::executions::{EXECUTIONS_CHANNEL, insert_refusal_event};
 use crate::users::authority::Bookkeeping;
 use crate::{Store, StoreError};
@@ -24,9 +26,11 @@ const MAX_PROMOTIONS_PER_TENANT: usize = 200;
 static SELECT_STARTABLE: LazyLock<String> = LazyLock::new(|| {
     let waits_for_dependents = waits_for_dependents();
     let waits_for_provider = is_provider_being_removed("e.deployment_row_id", "e.workflow_id");
+    let end_of_turn = end_of_turn();
+    let awaits_approval = awaits_approval!("e");
     format!(
         "WITH room AS (
-        SELECT g.id, g.concurrency - count(a.id) AS places FROM execution_groups g
+        SELECT g.id, g.concurrency - count(a.id) AS places, {end_of_turn} AS end_of_turn FROM execution_groups g
         LEFT JOIN executions a ON a.execution_group_id = g.id
             AND a.status NOT IN {INACTIVE}
         WHERE g.id = ANY($1) GROUP BY g.id),
@@ -37,6 +41,7 @@ static SELECT_STARTABLE: LazyLock<String> = LazyLock::new(|| {
         FROM executions e LEFT JOIN room ON room.id = e.execution_group_id
         WHERE (e.status = 'queued' OR e.status = 'scheduled' AND e.scheduled_for <= now())
             AND (e.execution_group_id IS NULL OR room.places > 0)
+            AND (room.end_of_turn IS NULL OR e.created_at < room.end_of_turn) AND NOT {awaits_approval}
             AND NOT EXISTS (SELECT FROM recovery.held_executions WHERE execution_id = e.id)
             AND (e.is_forced OR NOT EXISTS (SELECT FROM executions a WHERE a.deployment_row_id = e.deployment_row_id
                 AND a.status NOT IN {INACTIVE}))
@@ -67,10 +72,15 @@ impl Store {
 
 pub(crate) async fn promote(transaction: &Transaction<'_>) -> Result<(), StoreError> {
     // A group must be locked before its executions are started, so that two transactions cannot use the same free slot.
-    let groups = "SELECT id FROM execution_groups g WHERE g.concurrency > 0
+    let groups = "SELECT id, max_failures IS NOT NULL AS has_limit FROM execution_groups g WHERE g.concurrency > 0
             AND EXISTS (SELECT FROM executions e WHERE e.execution_group_id = g.id AND e.status = 'queued')
         FOR UPDATE SKIP LOCKED";
     let groups = transaction.read(groups, &[]).await?;
+    let limited = groups.iter().filter(|row| row.get("has_limit"));
+    let limited: Vec<Uuid> = limited.map(|row| row.get(0)).collect();
+    if !limited.is_empty() {
+        pause_after_failures(transaction, &limited).await?;
+    }
     let groups: Vec<Uuid> = groups.iter().map(|row| row.get(0)).collect();
     let next = transaction.read(&SELECT_STARTABLE, &[&groups]).await?;
     if next.is_empty() {
@@ -96,6 +106,7 @@ pub(crate) async fn promote(transaction: &Transaction<'_>) -> Result<(), StoreEr
         match verdict {
             Verdict::Begin => admitted.push(candidate.id.0),
             Verdict::Wait { .. } => {}
+            Verdict::AskForApproval => request_approval(transaction, candidate).await?,
             Verdict::Refuse(refusal) => fail(transaction, candidate, &refusal.to_string()).await?,
         }
     }

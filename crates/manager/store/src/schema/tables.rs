@@ -80,7 +80,7 @@ pub const TABLES: &[Table] = &[
     // Triggers count the events that a restore writes.
     cluster_data("event_counts", Bound::Parent),
     user_data("events", Bound::Parent),
-    user_data("execution_admissions", Bound::Parent),
+    user_data("execution_admissions", Bound::Parent).tolerated(&["decided_at"]),
     user_data("execution_groups", Bound::Retention),
     user_data("execution_schedules", Bound::Objects)
         .repaired(&["next_occurrence"])

@@ -17,6 +17,8 @@ use crate::topology::Topology;
 
 /// The value of [`ALLOW_REINSTALL_LABEL`] that names every node.
 const ALL_NODES: &str = "all";
+/// The parameters that become inputs of operations.
+const OPERATION_INPUTS: [&str; 4] = ["operation_kwargs", "operation_parms", "start_parms", "stop_parms"];
 
 /// The instances that one phase of an execution may delete. The default value consents to everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -167,6 +169,28 @@ pub(super) fn refusal_for_parent(topology: &Topology, deleted: &BTreeSet<&str>) 
 }
 
 impl Program {
+    /// Returns whether the request gives, or can later get, the consent to delete an instance that it has not created.
+    /// The answer depends on no state, because an execution may begin long after its request.
+    pub fn may_delete(&self) -> bool {
+        let parameters = &self.call.parameters;
+        // An operation's inputs can replace its script.
+        let is_given = |name: &&str| !parameters[*name].is_null() && parameters[*name] != serde_json::json!({});
+        let has_inputs = OPERATION_INPUTS.iter().any(is_given);
+        match self.kind {
+            Kind::Uninstall | Kind::Reinstall | Kind::Rollback | Kind::Update => true,
+            Kind::Heal => parameters["allow_reinstall"] != false,
+            Kind::Scale => self.aborts_unfinished_scaling() || !super::scale::delta(parameters).is_ok_and(|by| by >= 0),
+            Kind::ExecuteOperation => {
+                let operation = parameters["operation"].as_str().unwrap_or_default();
+                has_inputs || matches!(operation.rsplit('.').next(), Some("delete" | "postdelete"))
+            }
+            Kind::Start | Kind::Stop | Kind::Restart | Kind::Pull => has_inputs,
+            Kind::Install | Kind::CheckStatus | Kind::CheckDrift | Kind::ValidateAgents | Kind::InstallNewAgents => {
+                false
+            }
+        }
+    }
+
     /// Returns whether the request itself asks for every removal of the next phase. [`Self::consent`] then needs no
     /// topology.
     pub fn asks_for_removal(&self, completed: &[Phase]) -> bool {

@@ -90,7 +90,7 @@ fn describe_leftovers(undo: &Phase) -> String {
 }
 
 /// Parses `delta`, which may be a number or a string.
-fn delta(parameters: &Value) -> Result<i64, PlanError> {
+pub(super) fn delta(parameters: &Value) -> Result<i64, PlanError> {
     let value = &parameters["delta"];
     let number = value.as_i64().or_else(|| value.as_str()?.trim().parse().ok());
     number.ok_or_else(|| PlanError::Parameter(format!("The delta parameter must be a number. Got: {value}")))

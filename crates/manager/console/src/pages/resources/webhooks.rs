@@ -19,7 +19,7 @@ use crate::status_icons::StatusIcon;
 pub(super) static PAGES: &[&dyn ResourcePage] = &[&WEBHOOKS];
 
 /// The events that the form offers: the name of the field, its caption and its default.
-const EVENTS: [(WebhookEventType, &str, &str, bool); 4] = [
+const EVENTS: [(WebhookEventType, &str, &str, bool); 5] = [
     (
         WebhookEventType::ExecutionFailed,
         "on_failure",
@@ -37,6 +37,12 @@ const EVENTS: [(WebhookEventType, &str, &str, bool); 4] = [
         "on_cancellation",
         "Cancelled executions",
         false,
+    ),
+    (
+        WebhookEventType::ApprovalRequested,
+        "on_approval_request",
+        "Requests for approval",
+        true,
     ),
     (WebhookEventType::HealthChanged, "on_health", "Health changes", true),
 ];

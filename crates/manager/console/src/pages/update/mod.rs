@@ -21,13 +21,14 @@ use self::files::render_file_changes;
 use self::revert::Revert;
 use self::side_effects::SideEffects;
 use super::actions::response_or_error;
+use super::affected::{ACTIONS, render_affected};
 use super::commands::render_commands;
 use super::inputs::Form;
 use super::loss::count_deleted;
 use crate::api::{ApiError, ApiRequest, resource_path};
 use crate::components::{alert, checkbox, confirmation_field, status_line};
 use crate::form_data::FormData;
-use crate::formatting::{format_number, pluralize};
+use crate::formatting::pluralize;
 use crate::layout::{Page, Tab};
 use crate::live::page_response;
 use crate::status_icons::StatusIcon;
@@ -50,18 +51,6 @@ const OPTIONS: [(&str, &str); 7] = [
     ("ignore_failure", "Ignore uninstall failures"),
     ("force", "Update even if other deployments depend on it"),
 ];
-/// Each action with its icon, its caption and its verb.
-const ACTIONS: [(InstanceAction, StatusIcon, &str, &str); 4] = [
-    (InstanceAction::Remove, StatusIcon::Failed, "Remove", "remove"),
-    (InstanceAction::Reinstall, StatusIcon::Warning, "Reinstall", "reinstall"),
-    (
-        InstanceAction::Update,
-        StatusIcon::InProgress,
-        "Update in place",
-        "update",
-    ),
-    (InstanceAction::Add, StatusIcon::NotCreated, "Add", "add"),
-];
 
 struct UpdateForm {
     deployment: Deployment,
@@ -77,6 +66,11 @@ struct Preview {
     nodes: Vec<Node>,
     side_effects: SideEffects,
     file_changes: Markup,
+}
+
+/// A preview that the user can confirm.
+struct Proposal {
+    preview: Preview,
     /// Identifies the request and its effect, so that only what the user has seen is applied.
     fingerprint: String,
     /// The request that applies the update.
@@ -84,6 +78,33 @@ struct Preview {
 }
 
 impl Preview {
+    async fn load(visitor: &Visitor, update: DeploymentUpdate) -> Result<Self, ApiError> {
+        let query = [
+            ("deployment_id", update.deployment_id.as_str()),
+            ("_get_all_results", "true"),
+        ];
+        Ok(Self {
+            nodes: visitor.api.list("/nodes", &query).await?.items,
+            file_changes: render_file_changes(visitor, &update.old_blueprint_id, &update.new_blueprint_id).await,
+            side_effects: SideEffects::of(&update),
+            update,
+        })
+    }
+
+    fn render(&self, deployment: &Deployment) -> Markup {
+        let update = &self.update;
+        html! {
+            (render_affected(
+                &update.affected_instances,
+                &update.possibly_affected_instances,
+                &update.pending_instances,
+            ))
+            (self.side_effects.html())
+            (render_changes(self, deployment))
+            (self.file_changes)
+        }
+    }
+
     fn count(&self, action: InstanceAction) -> usize {
         self.affected(action).map(|group| group.instance_ids.len()).sum()
     }
@@ -94,20 +115,31 @@ impl Preview {
             .iter()
             .filter(move |group| group.action == action)
     }
+}
 
+/// Renders the difference between a deployment and a stored update that has not begun.
+pub(super) async fn render_stored(visitor: &Visitor, id: &str) -> Result<Markup, ApiError> {
+    let update: DeploymentUpdate = visitor.api.get(&resource_path("deployment-updates", id), &[]).await?;
+    let deployment = resource_path("deployments", &update.deployment_id);
+    let deployment: Deployment = visitor.api.get(&deployment, &[]).await?;
+    Ok(Preview::load(visitor, update).await?.render(&deployment))
+}
+
+impl Proposal {
     /// Returns the request to show as a command. A command runs without a preview, so it names the reinstalls that it
     /// consents to. It cannot name those in components, and then keeps the general consent.
     fn request_as_command(&self) -> ApiRequest {
         let (method, path, mut body) = self.request.clone();
         if body["force_reinstall"] != true {
             if self
+                .preview
                 .affected(InstanceAction::Reinstall)
                 .any(|group| group.deployment_id.is_some())
             {
                 return (method, path, body);
             }
             let mut named: BTreeSet<String> = stored::read(&body["reinstall_list"]);
-            for group in self.affected(InstanceAction::Reinstall) {
+            for group in self.preview.affected(InstanceAction::Reinstall) {
                 named.extend(group.instance_ids.iter().cloned());
             }
             body["reinstall_list"] = json!(named);
@@ -195,7 +227,7 @@ impl UpdateForm {
         )
     }
 
-    async fn preview(&self, visitor: &Visitor, fields: &FormData, inputs: &Value) -> Result<Preview, ApiError> {
+    async fn preview(&self, visitor: &Visitor, fields: &FormData, inputs: &Value) -> Result<Proposal, ApiError> {
         if let Some(revert) = &self.revert {
             revert.check_masked_inputs(inputs)?;
         }
@@ -215,26 +247,16 @@ impl UpdateForm {
             side_effects.identity()
         ]);
         let fingerprint = blake3::hash(shown.to_string().as_bytes()).to_string();
-        let nodes = visitor
-            .api
-            .list(
-                "/nodes",
-                &[("deployment_id", &visitor.id), ("_get_all_results", "true")],
-            )
-            .await?
-            .items;
-        Ok(Preview {
-            file_changes: render_file_changes(visitor, &update.old_blueprint_id, &update.new_blueprint_id).await,
-            update,
-            nodes,
-            side_effects,
+        Ok(Proposal {
+            preview: Preview::load(visitor, update).await?,
             fingerprint,
             request: self.request(fields, inputs, false),
         })
     }
 
-    fn render(&self, visitor: &Visitor, fields: &FormData, preview: Option<&Preview>, error: Option<&str>) -> Page {
-        let request = preview.map(Preview::request_as_command);
+    fn render(&self, visitor: &Visitor, fields: &FormData, proposal: Option<&Proposal>, error: Option<&str>) -> Page {
+        let request = proposal.map(Proposal::request_as_command);
+        let preview = proposal.map(|proposal| &proposal.preview);
         let main = html! {
             (visitor.breadcrumbs("deployments", Some(&self.deployment.display_name)))
             div.head { div {
@@ -261,12 +283,7 @@ impl UpdateForm {
                             button.main[preview.is_none()] name="then" value="preview" formnovalidate { "Preview" }
                         }
                     }
-                    @if let Some(preview) = preview {
-                        (render_affected(preview))
-                        (preview.side_effects.html())
-                        (render_changes(preview, &self.deployment))
-                        (preview.file_changes)
-                    }
+                    @if let Some(preview) = preview { (preview.render(&self.deployment)) }
                 }
                 aside.area.stack aria-label="Options" {
                     fieldset.field { legend { "Changed instances" } @for (value, caption) in REINSTALL_MODES {
@@ -288,7 +305,7 @@ impl UpdateForm {
                         }
                     }
                     (render_commands(visitor, request.as_slice()))
-                    @if let Some(preview) = preview { (render_confirmation(visitor, preview)) }
+                    @if let Some(proposal) = proposal { (render_confirmation(visitor, proposal)) }
                 }
             }
         };
@@ -392,59 +409,14 @@ fn render_summary(preview: &Preview) -> Markup {
     }
 }
 
-fn render_affected(preview: &Preview) -> Markup {
-    let possible = &preview.update.possibly_affected_instances;
-    html! { section #affected aria-labelledby="affected-title" {
-        h2 #affected-title {
-            "Affected instances (" (ACTIONS.iter().map(|(action, ..)| preview.count(*action)).sum::<usize>()) ")"
-        }
-        div.scroll tabindex="0" role="group" aria-label="Affected instances" { table {
-            thead { tr { th { "Action" } th { "Node" } th.num { "Instances" } th { "Reason" } } }
-            tbody { @for (action, icon, caption, _) in ACTIONS { @for group in preview.affected(action) { tr {
-                td { (icon.with_label(caption)) }
-                td { (render_node(group)) }
-                td.num title=(group.instance_ids[..group.instance_ids.len().min(20)].join(", ")) {
-                    (format_number(group.instance_ids.len()))
-                }
-                td {
-                    (group.reason)
-                    @if action == InstanceAction::Remove { " " strong { "Its data will be deleted." } }
-                }
-            } } } }
-        } }
-        (render_further("possibly-affected", "Possibly affected instances", "Condition", possible))
-        (render_further("pending", "Left for a later update", "Reason", &preview.update.pending_instances))
-    } }
-}
-
-fn render_further(id: &str, title: &str, last_column: &str, groups: &[AffectedInstances]) -> Markup {
-    html! { @if !groups.is_empty() {
-        h2 { (title) }
-        div.scroll id=(id) tabindex="0" role="group" aria-label=(title) { table {
-            thead { tr { th { "Action" } th { "Node" } th.num { "Instances" } th { (last_column) } } }
-            tbody { @for (action, icon, caption, _) in ACTIONS {
-                @for group in groups.iter().filter(|group| group.action == action) { tr {
-                    td { (icon.with_label(caption)) }
-                    td { (render_node(group)) }
-                    td.num { (format_number(group.instance_ids.len())) }
-                    td { (group.reason) }
-                } }
-            } }
-        } }
-    } }
-}
-
-fn render_node(group: &AffectedInstances) -> Markup {
-    html! { strong { (group.node_id) } @if let Some(child) = &group.deployment_id { span.dim { " in " (child) } } }
-}
-
-fn render_confirmation(visitor: &Visitor, preview: &Preview) -> Markup {
+fn render_confirmation(visitor: &Visitor, proposal: &Proposal) -> Markup {
+    let preview = &proposal.preview;
     let [removed, reinstalled] =
         [InstanceAction::Remove, InstanceAction::Reinstall].map(|action| preview.count(action));
     let at_risk = count_deleted(&preview.update.possibly_affected_instances);
     html! { section.form aria-labelledby="confirm" {
         h2 #confirm { "Confirm update" }
-        input type="hidden" name="previewed" value=(preview.fingerprint);
+        input type="hidden" name="previewed" value=(proposal.fingerprint);
         p {
             @if removed > 0 {
                 "This "
@@ -461,7 +433,7 @@ fn render_confirmation(visitor: &Visitor, preview: &Preview) -> Markup {
             span.dim { "A failed or cancelled update is rolled back, but deleted data is not restored." }
         }
         @if removed + reinstalled + at_risk > 0 {
-            (confirmation_field(&visitor.id, &preview.fingerprint))
+            (confirmation_field(&visitor.id, &proposal.fingerprint))
         }
         div.row { button.main.danger[removed > 0] name="then" value="apply" {
             @if removed > 0 { "Remove " (pluralize(removed, "instance")) " and update" } @else { "Update" }

@@ -49,7 +49,7 @@ pub(in crate::schema) const API_DEPLOYMENT_GROUPS: Fields = Fields::Pairs(&[
     ("labels", "g.labels"),
     (
         "deployment_ids",
-        "(SELECT coalesce(jsonb_agg(d.id ORDER BY d.id), '[]')
+        "(SELECT coalesce(jsonb_agg(d.id ORDER BY m.position NULLS FIRST, d.id), '[]')
         FROM deployment_group_members m JOIN deployments d ON d.row_id = m.deployment_row_id
         WHERE m.group_row_id = g.row_id)",
     ),

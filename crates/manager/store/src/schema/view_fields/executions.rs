@@ -35,6 +35,11 @@ pub(in crate::schema) const API_EXECUTION_GROUPS: Fields = Fields::Pairs(&[
     ("workflow_id", "g.workflow_id"),
     ("deployment_group_id", "d.id"),
     ("concurrency", "g.concurrency"),
+    ("max_failures", "g.max_failures"),
+    (
+        "paused_concurrency",
+        "CASE g.concurrency WHEN 0 THEN g.paused_concurrency END",
+    ),
     ("success_group_id", "s.id"),
     ("failure_group_id", "f.id"),
     ("execution_ids", "members.ids"),
@@ -79,7 +84,11 @@ pub(in crate::schema) const API_EXECUTIONS: Fields = Fields::Pairs(&[
     ("status", "e.status"),
     (
         "status_display",
-        "CASE e.status WHEN 'terminated' THEN 'completed' ELSE e.status END",
+        concat!(
+            "CASE WHEN e.status = 'terminated' THEN 'completed' WHEN ",
+            awaits_approval!("e"),
+            " THEN 'waiting_for_approval' ELSE e.status END"
+        ),
     ),
     ("error", "coalesce(e.error, '')"),
     ("parameters", "e.parameters"),

@@ -127,6 +127,7 @@ fn new_execution(id: ExecutionId) -> NewExecution {
         force: false,
         ignore_dependents: false,
         queue: false,
+        approval: conclave_store::ApprovalRule::Never,
         scheduled_for: None,
         group: None,
         wait_after_fail: 600,
@@ -468,6 +469,7 @@ async fn deployment_update_finishes_or_rolls_back() {
             },
             plugins_update: None,
             planned: start.planned.clone(),
+            review: conclave_store::UpdateReview::default(),
         };
         store.update_create(&new, Some(&execution)).await.unwrap();
         let claim = store.execution_claim(id, 0, "node1", "hash").await.unwrap().unwrap();

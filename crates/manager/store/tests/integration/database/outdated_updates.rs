@@ -36,6 +36,7 @@ pub(super) fn new_update(start: &UpdateStart) -> NewUpdate {
         side_effects: conclave_store::SideEffects::default(),
         plugins_update: None,
         planned: start.planned.clone(),
+        review: conclave_store::UpdateReview::default(),
     }
 }
 
