@@ -59,7 +59,7 @@ class User:
         time.sleep(1)
 
     def send(self, request: str, body: object = None, also_accept: tuple[int, ...] = ()) -> Response:
-        starts_work = request == "POST /executions" or request.endswith("/initiate")
+        starts_work = request in ("POST /executions", "POST /execution-groups") or request.endswith("/initiate")
         key = str(uuid.uuid4()) if starts_work else None
         while True:
             response = self._cluster.api.rest(self._cluster.any_member().ip, request, body, key)

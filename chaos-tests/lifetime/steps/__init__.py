@@ -11,6 +11,7 @@ from . import (
     membership,
     network_faults,
     process_faults,
+    rollouts,
     workflows,
 )
 
@@ -25,5 +26,6 @@ __all__ = [
     "membership",
     "network_faults",
     "process_faults",
+    "rollouts",
     "workflows",
 ]

@@ -35,7 +35,7 @@ const LISTS: [&str; 12] = [
     "/webhooks",
 ];
 
-pub(super) async fn member(test: &TestCluster, tenant: &str, role: &str) -> Api {
+pub(crate) async fn member(test: &TestCluster, tenant: &str, role: &str) -> Api {
     let name = format!("{tenant}-{role}");
     let admin = test.api(1);
     admin

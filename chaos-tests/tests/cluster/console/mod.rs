@@ -11,6 +11,7 @@ mod health;
 mod jobs;
 mod live_updates;
 mod policies;
+mod releases;
 mod roles;
 mod run_form;
 mod values;

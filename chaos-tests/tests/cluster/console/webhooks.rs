@@ -19,7 +19,11 @@ async fn a_webhook_is_created_and_tested() {
     assert_eq!(webhook["labels"], json!(["env=prod", "team"]));
     assert_eq!(
         webhook["events"],
-        json!(["execution.failed", "deployment.health_changed"])
+        json!([
+            "execution.failed",
+            "execution.approval_requested",
+            "deployment.health_changed"
+        ])
     );
 
     for (status, result) in [(404, "the receiver responded with 404"), (204, "Delivered")] {

@@ -32,6 +32,11 @@ fn an_outage_holds_heals_and_a_host_that_returns_is_not_uninstalled() {
             wait_for_state(testbed, deployment, "unreported", "misconfigured").await;
         }
 
+        // Neither the label nor a request that is waiting for approval may delay the policy.
+        let labels = json!({"labels": [{"csys-requires-approval": "true"}]});
+        testbed.request("PATCH", "deployments/east", labels).await;
+        testbed.start("east", "uninstall", json!({})).await;
+
         testbed.hosts.cut_both(1, 2);
         testbed.hosts.cut_both(1, 3);
         for deployment in DEPLOYMENTS {
