@@ -4,7 +4,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use conclave_chaos_tests::{TestCluster, blueprint, program};
+use conclave_chaos_tests::{Cfy, TestCluster, blueprint, program};
 use serde_json::{Value, json};
 
 const SLIPS: &str = "inputs: {version: {type: string, default: 1.5}}
@@ -131,4 +131,57 @@ async fn operations_run_the_scripts_that_an_archive_links_to() {
         error.contains("app/lib/up") && error.contains("forms a loop"),
         "{error}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cfy_prints_the_warnings_of_an_upload() {
+    let test = TestCluster::standalone().await;
+    let dir = tempfile::tempdir().unwrap();
+    let main = write_blueprint(dir.path(), SLIPS);
+    let upload = ["blueprints", "upload", main.to_str().unwrap(), "-b", "slips"];
+    let expected = ["WARNING", "'creat' is not an operation", "Blueprint uploaded"];
+    Cfy::admin(&test, "user", 1).assert_output(&upload, &expected);
+}
+
+const STRING_INPUTS: &str = "
+data_types:
+  Release: {properties: {tag: {type: string}}}
+inputs:
+  version: {type: string, default: 1.5}
+  zones: {type: list, item_type: string, default: []}
+  release: {type: Release, default: {tag: v1}}
+  ratio: {type: float, default: 0.5}
+workflows:
+  ship: {mapping: ship.py, parameters: {release: {type: Release, default: {tag: 1.5}}}}
+node_templates: {app: {type: cloudify.nodes.Root}}
+";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_cannot_give_a_decimal_to_a_string() {
+    let test = TestCluster::shared().await;
+    let api = test.api(1);
+    api.deploy("app", STRING_INPUTS, &[("ship.py", "")]).await;
+    let update = "POST /deployment-updates/app/update/initiate";
+    for (inputs, place) in [
+        (json!({"version": 1.1}), "inputs.version is a string"),
+        (json!({"zones": ["a", 1.1]}), "inputs.zones[1] is a string"),
+        (json!({"release": {"tag": 1.1}}), "inputs.release.tag is a string"),
+    ] {
+        let body = json!({"blueprint_id": "app", "inputs": inputs});
+        api.assert_rejected("PUT /deployments/other", body.clone(), &["400", place])
+            .await;
+        api.assert_rejected(update, body, &["400", place]).await;
+    }
+    let parameters = json!({"release": {"tag": 1.1}});
+    let start = json!({"deployment_id": "app", "workflow_id": "ship", "parameters": parameters});
+    api.assert_rejected("POST /executions", start, &["release.tag is a string"])
+        .await;
+
+    // Defaults and stored values remain valid.
+    api.run("app", "ship", json!({})).await;
+    let inputs = json!({"zones": ["1.10", 2], "ratio": 1.1});
+    let started = api.send(update, json!({"inputs": inputs})).await;
+    api.succeed(&started["execution_id"]).await;
+    let stored = api.get("/deployments/app").await["inputs"].take();
+    assert_eq!((&stored["version"], &stored["zones"]), (&json!(1.5), &inputs["zones"]));
 }

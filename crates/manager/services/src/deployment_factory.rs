@@ -222,6 +222,10 @@ impl DeploymentFactory {
             taken_ids: Vec::new(),
         };
         let is_component = requested_labels.values(COMPONENT_LABEL).next().is_some();
+        // A component gets its inputs from a stored blueprint, which must keep working.
+        if !is_component {
+            conclave_blueprint::deployment::reject_decimal_inputs(&self.cached.plan, &plan_request.inputs)?;
+        }
         let planned = self.build_plan(plan_request, is_component).await?;
         let section = |map: &PlanMap| PlanValue::from(map.clone()).to_json();
 

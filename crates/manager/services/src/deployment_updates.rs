@@ -116,6 +116,9 @@ impl Session {
         }
         self.reject_masked_values(&deployment, "inputs", &parameters.inputs)
             .await?;
+        let blueprint = parameters.blueprint_id.as_ref().unwrap_or(&current.blueprint_id);
+        self.reject_decimal_update(&deployment, blueprint, &parameters.inputs)
+            .await?;
         let is_changed = |(name, value): &(&String, &serde_json::Value)| current.inputs.get(*name) != Some(*value);
         self.authorize_string_functions("inputs", parameters.inputs.iter().filter(is_changed))?;
         if !parameters.reinstall_list.is_empty() {

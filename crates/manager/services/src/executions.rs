@@ -45,6 +45,8 @@ impl Session {
         }
         self.authorize_operation_inputs(&request.parameters)?;
         let deployment = self.modifiable(&request.deployment_id).await?;
+        self.reject_decimal_parameters(deployment.id(), &request.workflow_id, &request.parameters)
+            .await?;
         self.reject_protected_uninstall(&request).await?;
         if request.workflow_id == "uninstall" && request.parameters.get("recursive") == Some(&Value::Bool(true)) {
             let descendants = self.store.deployment_descendants(deployment.tenant(), deployment.id());
@@ -192,6 +194,10 @@ impl Session {
             max_failures: request.max_failures.unwrap_or(default_max_failures),
         };
         self.record_secrets_sent_to_group(&request).await?;
+        for deployment in self.executor.group_deployments(&request).await? {
+            self.reject_decimal_parameters(&deployment, &request.workflow, &request.parameters_of(&deployment))
+                .await?;
+        }
         let id = match request.workflow.as_str() {
             GROUP_UPDATE_WORKFLOW => self.update_all(&request).await?,
             _ => self.executor.group_start(&request).await?,

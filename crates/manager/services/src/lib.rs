@@ -21,6 +21,7 @@ mod component_children;
 mod component_ids;
 mod component_preview;
 mod component_settings;
+mod decimals;
 mod declared_labels;
 mod declared_name;
 mod default_schedules;

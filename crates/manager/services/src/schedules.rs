@@ -34,8 +34,11 @@ impl Session {
         self.accept_schedule_parameters(deployment.id(), &request.parameters)
             .await?;
         self.check_zone_is_supported(&request)?;
+        let parameters = request.parameters.clone();
         let spec = new_schedule_spec(request, clock::now())?;
         reject_if_never_due(&spec, clock::now())?;
+        self.reject_decimal_parameters(deployment.id(), &spec.workflow, &parameters)
+            .await?;
         let creator = self.user_id();
         self.executor.schedule_check(deployment.clone(), creator, &spec).await?;
         self.store.schedule_create(&deployment, &id, &spec).await?;
@@ -54,6 +57,8 @@ impl Session {
                 .await?;
             let spec = update_schedule_spec(request.clone(), stored.spec.clone(), clock::now())?;
             self.check_editor(&deployment, &stored, &spec).await?;
+            self.reject_decimal_parameters(deployment.id(), &spec.workflow, &request.parameters)
+                .await?;
             if spec.since != stored.spec.since || spec.rule != stored.spec.rule {
                 reject_if_never_due(&spec, clock::now())?;
             }

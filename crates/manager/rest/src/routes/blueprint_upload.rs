@@ -4,8 +4,10 @@ use axum::Extension;
 use axum::body::HttpBody as _;
 use axum::extract::multipart::MultipartError;
 use axum::extract::{FromRequest, Multipart, Request};
-use axum::http::StatusCode;
-use conclave_model::{Blueprint, BlueprintId, ErrorCode, New, Strictness, UploadBlueprint, UploadExecution};
+use axum::http::{StatusCode, header};
+use conclave_model::{
+    Blueprint, BlueprintId, BlueprintState, ErrorCode, New, Strictness, UploadBlueprint, UploadExecution,
+};
 use conclave_net::ReadAhead;
 use conclave_runtime::TempWorkDir;
 use conclave_services::{Error, Result, Session};
@@ -66,6 +68,50 @@ impl Input for QueryOptions {
     }
 }
 
+/// The execution of an asynchronous upload whose warnings the client has not seen.
+///
+/// `cfy` prints the log of an upload only if its first poll finds that upload unfinished, but the manager finishes an
+/// upload before it responds. A cookie therefore marks the uploading client, whose first poll gets the state
+/// `validating`. Every other request gets the final state, and no manager has to remember anything.
+pub(super) struct UnreadUploadLog(Option<String>);
+
+impl UnreadUploadLog {
+    const COOKIE: &str = "conclave_upload";
+
+    fn execution_of(blueprint: &Blueprint) -> Option<String> {
+        match &blueprint.upload_execution {
+            UploadExecution::Exists(execution) => Some(execution.id.to_string()),
+            UploadExecution::Deleted {} => None,
+        }
+    }
+
+    fn cookie(blueprint: &Blueprint) -> Option<String> {
+        let execution = Self::execution_of(blueprint)?;
+        Some(format!("{}={execution}; Max-Age=60; HttpOnly", Self::COOKIE))
+    }
+
+    pub(super) fn belongs_to(&self, blueprint: &Blueprint) -> bool {
+        self.0.is_some() && self.0 == Self::execution_of(blueprint)
+    }
+
+    /// Responds to the first poll, and deletes the cookie.
+    pub(super) fn render_as_unfinished(mut blueprint: Blueprint, include: &Include) -> Result<Rendered<Blueprint>> {
+        blueprint.state = BlueprintState::Validating;
+        let deletion = [(header::SET_COOKIE, format!("{}=; Max-Age=0", Self::COOKIE))];
+        let response = json_response(include.render(&blueprint)?);
+        Ok(Rendered::from_response((deletion, response)))
+    }
+}
+
+impl Input for UnreadUploadLog {
+    async fn extract(request: &mut Incoming) -> Result<Self> {
+        let cookies = header_str(&request.parts.headers, "cookie").split(';');
+        let mut pairs = cookies.filter_map(|cookie| cookie.trim().split_once('='));
+        let found = pairs.find(|(name, _)| *name == Self::COOKIE);
+        Ok(Self(found.map(|(_, execution)| execution.to_owned())))
+    }
+}
+
 fn parse_json<T: Parsed>(name: &str, text: &str) -> Result<T> {
     let value = serde_json::from_str(text).map_err(|error| Error::bad_request(format!("{name}: {error}")))?;
     Ok(conclave_model::parse(name, value, Strictness::Strict)?)
@@ -83,13 +129,14 @@ async fn upload(
     session.blueprint_check_id(&id).await?;
     let (dir, options) = receive_upload(&state, request, options.0).await?;
     let is_async = options.async_upload;
-    let (blueprint, _) = session
+    let (blueprint, has_findings) = session
         .blueprint_upload(&id, options, &dir.path().join(ARCHIVE))
         .await?;
     let execution = match &blueprint.upload_execution {
         UploadExecution::Exists(execution) => Some(Extension(UploadedIn(execution.id))),
         UploadExecution::Deleted {} => None,
     };
+    let cookie = UnreadUploadLog::cookie(&blueprint).filter(|_| is_async && has_findings);
     // A plan can be far larger than its blueprint. Clients of an asynchronous upload do not expect it yet.
     let text = if is_async {
         include.render(&blueprint)?
@@ -99,6 +146,7 @@ async fn upload(
     Ok(Rendered::from_response((
         StatusCode::CREATED,
         execution,
+        cookie.map(|cookie| [(header::SET_COOKIE, cookie)]),
         json_response(text),
     )))
 }

@@ -8,6 +8,7 @@ use conclave_runtime::compute;
 use conclave_services::{Error, Result, Session};
 use serde::Serialize;
 
+use super::blueprint_upload::UnreadUploadLog;
 use crate::list::{Listed, Selection, list};
 use crate::object;
 use crate::reply::{Download, GetOptions, Include, Rendered};
@@ -21,7 +22,7 @@ pub(super) fn routes() -> Vec<Route> {
         GET "/blueprints", BlueprintList => blueprints(selection: Raw);
         /// Returns a blueprint with its plan.
         GET "/blueprints/{id}", BlueprintGet =>
-            get(id: Path, options: Query).errors(&[ErrorCode::NoSuchIncludeField]);
+            get(id: Path, options: Query, unread_log: Raw).errors(&[ErrorCode::NoSuchIncludeField]);
         /// Changes the labels, description, owner or visibility of a blueprint.
         PATCH "/blueprints/{id}", BlueprintUpload => Session::blueprint_update(id: Path, request: Body)
             .audited("update blueprint", "description creator labels visibility private_resource");
@@ -68,13 +69,21 @@ async fn blueprints(session: &Session, selection: Selection<Blueprint>) -> Liste
     selection.respond(page).await
 }
 
-async fn get(session: &Session, id: BlueprintId, options: GetOptions) -> Result<Rendered<Blueprint>> {
+async fn get(
+    session: &Session,
+    id: BlueprintId,
+    options: GetOptions,
+    unread_log: UnreadUploadLog,
+) -> Result<Rendered<Blueprint>> {
     let include = Include::of::<Blueprint>(options._include.as_deref())?;
     if include.omits(&["plan"]) {
         let json = object::stored_fields::<Blueprint>(session, id, &include).await?;
         return Ok(Rendered::object(json, include));
     }
     let blueprint = session.get(id).await?;
+    if unread_log.belongs_to(&blueprint) {
+        return UnreadUploadLog::render_as_unfinished(blueprint, &include);
+    }
     render_with_plan(session, blueprint, include)
         .await
         .map(Rendered::from_json)

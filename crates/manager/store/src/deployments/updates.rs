@@ -270,6 +270,24 @@ impl Store {
         })
     }
 
+    /// Returns whether an input of a deployment had this value before one of its updates.
+    pub async fn had_input(
+        &self,
+        tenant: &conclave_model::TenantName,
+        deployment: &DeploymentId,
+        name: &str,
+        value: &Value,
+    ) -> Result<bool, StoreError> {
+        let sql = "SELECT FROM deployment_updates u JOIN deployments d ON d.row_id = u.deployment_row_id
+            WHERE d.tenant_name = $1 AND d.id = $2 AND u.state = 'successful'
+                AND coalesce(u.old_given_inputs, u.old_inputs) -> $3::text = $4 LIMIT 1";
+        let client = self.client().await?;
+        Ok(client
+            .read_opt(sql, &[tenant, deployment, &name, value])
+            .await?
+            .is_some())
+    }
+
     /// Returns the blueprints that a deployment had before its updates, and that still exist.
     pub async fn former_blueprints(&self, deployment_row: i64) -> Result<Vec<String>, StoreError> {
         // A blueprint that is younger than the update only has the same ID, and may be another user's.
