@@ -16,7 +16,7 @@ use tonic::Status;
 
 use crate::key_generations::NodeCertificates;
 use crate::server::{Service, internal};
-use crate::{ConsensusError, replacement, reusable_tokens};
+use crate::{ConsensusError, join_lock, replacement, reusable_tokens};
 
 /// Timeout for a join request to obtain the current state from the leader. A member that has just joined does not know
 /// the leader yet.
@@ -56,19 +56,7 @@ impl Service {
             let checked = state.check_token(&id, &secret_hash, clock::now());
             checked.map_err(|rejection| unauthenticated(&rejection))?;
         }
-        let version = state.cluster_version();
-        if state.skips_a_release() {
-            return Err(Status::failed_precondition(
-                "the upgrade from an older release is not finalized: start this release on every node, or remove the \
-                 nodes that are lost, and run `conclave cluster upgrade finalize`",
-            ));
-        }
-        if request.max_cluster_version < version {
-            return Err(Status::failed_precondition(format!(
-                "the cluster has version {version}, which this release does not support: install the release that the \
-                 other nodes run"
-            )));
-        }
+        check_version(&state, &request)?;
         let peer_port = ports.peer;
         let mut replaced = replaced_node(&state, &request, &request_hash, registered)?;
         if let Some(node) = registered {
@@ -78,8 +66,9 @@ impl Service {
             }
             return self.issue_identity(&request, node.id, peer_port, replaced).await;
         }
+        let consensus = &self.member.consensus;
         if reusable.is_some() {
-            let consensus = &self.member.consensus;
+            join_lock::check_free(consensus, &state, &id.ticket(&request_hash)).await?;
             replaced = replacement::find_predecessor(consensus, &state, &request, peer_port, replaced).await?;
         }
         let dead = replaced.filter(|old| !old.alive);
@@ -99,6 +88,10 @@ impl Service {
             Some(stored) => self.create_ticket(&id, stored, &request_hash).await?,
             None => state.tokens().get(&id).cloned().ok_or_else(|| unknown_token(&id))?,
         };
+        let mut lock = None;
+        if reusable.is_some() {
+            lock = Some(join_lock::acquire(consensus, &state, &one_time.id, &request.node_name).await?);
+        }
         let attempt = JoinAttempt {
             token_id: one_time.id.clone(),
             request_hash,
@@ -107,7 +100,11 @@ impl Service {
         self.commit_join_step(JOIN_ATTEMPT.of(&request.node_name).put(&attempt))
             .await?;
         if let Some(dead) = dead {
-            replacement::remove_dead(&self.member.consensus, dead, &request.node_name).await?;
+            let removal = replacement::remove_dead(consensus, dead, &request.node_name).await;
+            if let Some(lock) = lock.filter(|_| removal.is_err()) {
+                join_lock::release(consensus, &lock).await;
+            }
+            removal?;
             // The new node also takes over a replacement that the dead one had not finished.
             let predecessor = state.data_nodes().replacements.get(&dead.id).copied();
             replaced = predecessor.and_then(|id| state.nodes().get(&id));
@@ -235,6 +232,23 @@ impl Service {
             )
             .await
     }
+}
+
+fn check_version(state: &ClusterState, request: &JoinRequest) -> Result<(), Status> {
+    let version = state.cluster_version();
+    if state.skips_a_release() {
+        return Err(Status::failed_precondition(
+            "the upgrade from an older release is not finalized: start this release on every node, or remove the nodes \
+             that are lost, and run `conclave cluster upgrade finalize`",
+        ));
+    }
+    if request.max_cluster_version < version {
+        return Err(Status::failed_precondition(format!(
+            "the cluster has version {version}, which this release does not support: install the release that the \
+             other nodes run"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the node that a request has yet to replace. `registered` is the result of an earlier attempt.

@@ -31,6 +31,7 @@ mod handle;
 mod incarnation;
 mod irreversible;
 mod join_key;
+mod join_lock;
 mod key_generations;
 mod leader_contact;
 mod leader_watch;

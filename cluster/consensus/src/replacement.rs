@@ -6,12 +6,15 @@
 use std::time::Duration;
 
 use conclave_cluster_state::{ClusterState, JoiningMachine, NodeId, NodeRecord};
-use conclave_proto::consensus::JoinRequest;
+use conclave_proto::consensus::membership_client::MembershipClient;
+use conclave_proto::consensus::{JoinRequest, ReachRequest};
 use conclave_runtime::{FailureTimeout, clock};
+use futures::future::join_all;
 use jiff::SignedDuration;
 use tonic::Status;
 
 use crate::Consensus;
+use crate::rpc::CALL_TIMEOUT;
 
 /// How long the request waits for the failover from a node that has just failed.
 const FAILOVER_TIMEOUT: FailureTimeout = FailureTimeout::from_secs(20);
@@ -65,11 +68,32 @@ pub(crate) async fn find_predecessor<'a>(
         let Some(old) = decision.map_err(|delay| Status::failed_precondition(delay.to_string()))? else {
             return Ok(None);
         };
-        if consensus.report_of(old.id).await.is_err() {
+        if !responds_to_any_member(consensus, state, old.id).await {
             return Ok(Some(old));
         }
         machine.responding.insert(old.id);
     }
+}
+
+/// A partition may leave a node only one member to talk to.
+async fn responds_to_any_member(consensus: &Consensus, state: &ClusterState, node: NodeId) -> bool {
+    let members = state.nodes().keys().filter(|member| **member != node);
+    let attempts = members.map(|member| responds_to(consensus, *member, node));
+    join_all(attempts).await.contains(&true)
+}
+
+async fn responds_to(consensus: &Consensus, member: NodeId, node: NodeId) -> bool {
+    if member == consensus.me() {
+        return consensus.report_of(node).await.is_ok();
+    }
+    let Ok(channel) = consensus.channel(member) else {
+        return false;
+    };
+    let mut client = MembershipClient::new(channel);
+    let request = client.reach(ReachRequest { node_id: node.0 });
+    // The member's own call may take the whole timeout.
+    let response = tokio::time::timeout(CALL_TIMEOUT.get() * 2, request).await;
+    matches!(response, Ok(Ok(_)))
 }
 
 /// Removes a node that is down, once another one is the primary.

@@ -10,8 +10,8 @@ use conclave_proto::consensus::membership_server::{Membership, MembershipServer}
 use conclave_proto::consensus::propose_response::Outcome;
 use conclave_proto::consensus::raft_server::RaftServer;
 use conclave_proto::consensus::{
-    Frame, JoinRequest, JoinResponse, ProposeRequest, ProposeResponse, ReadIndexRequest, ReadIndexResponse,
-    ReportRequest,
+    Frame, JoinRequest, JoinResponse, ProposeRequest, ProposeResponse, ReachRequest, ReachResponse, ReadIndexRequest,
+    ReadIndexResponse, ReportRequest,
 };
 use conclave_proto::operator::operator_server::OperatorServer;
 use conclave_runtime::Shutdown;
@@ -131,6 +131,13 @@ impl Membership for Service {
     async fn report(&self, _: Rpc<ReportRequest>) -> Result<RpcResponse<Frame>, Status> {
         let body = serde_json::to_vec(&(self.report)()).map_err(internal)?;
         Ok(RpcResponse::new(Frame { body: body.into() }))
+    }
+
+    async fn reach(&self, request: Rpc<ReachRequest>) -> Result<RpcResponse<ReachResponse>, Status> {
+        let node = conclave_cluster_state::NodeId(request.into_inner().node_id);
+        let report = self.member.consensus.report_of(node).await;
+        report.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(RpcResponse::new(ReachResponse {}))
     }
 }
 

@@ -24,6 +24,8 @@ pub enum Sighting {
     Member {
         id: NodeId,
         ca_fingerprint: String,
+        /// The addresses of the members that it considers down.
+        down_members: Vec<String>,
     },
     /// A machine that has the token, and no cluster.
     Waiting {
@@ -58,6 +60,18 @@ impl JoinAddresses {
         all
     }
 
+    /// Returns the addresses of the members that are considered down, and that the list lacks. This machine may
+    /// replace one of them, so it must try them too.
+    pub(super) fn unlisted_down_members(&self, sightings: &[(String, Sighting)]) -> BTreeSet<String> {
+        let mut addresses = BTreeSet::new();
+        for (_, sighting) in sightings {
+            if let Sighting::Member { down_members, .. } = sighting {
+                addresses.extend(down_members.iter().cloned());
+            }
+        }
+        &addresses - &self.others
+    }
+
     pub(super) fn decide(&self, sightings: &[(String, Sighting)]) -> JoinStep {
         let mut members = Vec::new();
         let mut responding = Vec::new();
@@ -65,7 +79,7 @@ impl JoinAddresses {
         let all = self.all();
         for (address, sighting) in sightings {
             match sighting {
-                Sighting::Member { id, ca_fingerprint } => {
+                Sighting::Member { id, ca_fingerprint, .. } => {
                     members.push((address.clone(), ca_fingerprint.clone()));
                     responding.push(*id);
                 }
@@ -125,6 +139,7 @@ mod tests {
         let member = Sighting::Member {
             id: NodeId(7),
             ca_fingerprint: "CA".into(),
+            down_members: Vec::new(),
         };
         vec![
             waiting(address, &ALL),

@@ -2,7 +2,7 @@
 
 use conclave_cluster_state::settings::REUSABLE_TOKEN;
 use conclave_cluster_state::{NodeId, StoredReusableToken};
-use conclave_net::JoinSecret;
+use conclave_net::{JoinSecret, host_port};
 use conclave_proto::consensus::discovery_server::Discovery;
 use conclave_proto::consensus::statement::Role;
 use conclave_proto::consensus::{HasLeftRequest, HasLeftResponse, IdentifyRequest, IdentifyResponse, MemberStatement};
@@ -13,6 +13,12 @@ use crate::reusable_tokens::open_proof_key;
 use crate::server::{Service, internal};
 
 impl Service {
+    fn down_members(&self) -> Vec<String> {
+        let state = self.member.consensus.state().borrow().clone();
+        let down = state.nodes().values().filter(|node| !node.alive);
+        down.map(|node| host_port(&node.address, node.ports.peer)).collect()
+    }
+
     /// Asks the leader only about a token that this member does not know. A member without a quorum therefore still
     /// shows that it is running.
     async fn find_reusable_token(&self, id: &str) -> Result<StoredReusableToken, Status> {
@@ -41,6 +47,7 @@ impl Discovery for Service {
         let member = MemberStatement {
             node_id: self.identity.node_id,
             ca_fingerprint: own_ca.ca_fingerprint,
+            down_members: self.down_members(),
         };
         super::sign(&request, &key, Role::Member(member)).map(Response::new)
     }

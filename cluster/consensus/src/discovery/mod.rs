@@ -7,6 +7,7 @@ mod decision;
 mod member;
 mod waiting;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use conclave_cluster_state::NodeId;
@@ -48,6 +49,7 @@ fn verify(token: &ReusableToken, challenge: &Challenge, response: IdentifyRespon
         Ok(Some(Role::Member(member))) => Sighting::Member {
             id: NodeId(member.node_id),
             ca_fingerprint: member.ca_fingerprint,
+            down_members: member.down_members,
         },
         Ok(Some(Role::Waiting(waiting))) => Sighting::Waiting {
             address: waiting.address,
@@ -83,12 +85,28 @@ async fn identify(token: &ReusableToken, address: &str) -> Result<Sighting, Cons
 /// # Errors
 /// Fails if an address is malformed.
 pub async fn discover(token: &ReusableToken, addresses: &JoinAddresses) -> Result<JoinStep, ConsensusError> {
-    let requests = addresses.others.iter().map(|address| identify(token, address));
+    let sightings = identify_all(token, &addresses.others).await?;
+    let mut step = addresses.decide(&sightings);
+    if let JoinStep::Join { responding, .. } = &mut step {
+        for (_, sighting) in identify_all(token, &addresses.unlisted_down_members(&sightings)).await? {
+            if let Sighting::Member { id, .. } = sighting {
+                responding.push(id);
+            }
+        }
+    }
+    Ok(step)
+}
+
+async fn identify_all(
+    token: &ReusableToken,
+    addresses: &BTreeSet<String>,
+) -> Result<Vec<(String, Sighting)>, ConsensusError> {
+    let requests = addresses.iter().map(|address| identify(token, address));
     let mut sightings = Vec::new();
-    for (address, sighting) in addresses.others.iter().zip(join_all(requests).await) {
+    for (address, sighting) in addresses.iter().zip(join_all(requests).await) {
         sightings.push((address.clone(), sighting?));
     }
-    Ok(addresses.decide(&sightings))
+    Ok(sightings)
 }
 
 /// Returns whether a member confirms that this node has been removed. The request goes to `peers` and to the members
@@ -139,12 +157,14 @@ mod tests {
             let member = MemberStatement {
                 node_id: 2,
                 ca_fingerprint: ca_fingerprint.into(),
+                down_members: Vec::new(),
             };
             sign(&request, &signer.proof_key(), Role::Member(member)).unwrap()
         };
         let expected = Sighting::Member {
             id: NodeId(2),
             ca_fingerprint: "our CA".into(),
+            down_members: Vec::new(),
         };
         assert_eq!(verify(&token, &challenge, respond(&token, "our CA")), expected);
 

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use conclave_chaos_tests::hosts::Hosts;
-use conclave_chaos_tests::{package_dir, poll_until};
+use conclave_chaos_tests::{package_dir, poll_until, wait_for};
 use conclave_net::sha256_hex;
 use serde_json::{Value, json};
 
@@ -184,4 +184,94 @@ fn machines_create_a_cluster_and_replace_their_predecessors_while_prometheus_fol
     hosts.add_shared_segment();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.unwrap().block_on(run_machines(&hosts));
+}
+
+/// Adds or deletes the routes that drop the packets from the third machine to other hosts.
+fn cut_third_machine(hosts: &Hosts, action: &str, others: &[u8]) {
+    for other in others {
+        hosts.ip(3, &format!("route {action} blackhole 192.0.2.1{other}"));
+    }
+}
+
+async fn wait_for_nodes(member: &Machine, description: &str, condition: impl Fn(&[Value]) -> bool) {
+    let is_met = || async {
+        let status = member.run("conclave cluster status --json || true").await.ok()?;
+        condition(status["nodes"].as_array()?).then_some(())
+    };
+    wait_for(description, TIMEOUT, is_met).await;
+}
+
+async fn replace_a_node_that_is_cut_off(hosts: &Hosts) {
+    let ([first, _second, third], _) = create_cluster(hosts).await;
+    first.run("conclave cluster set-active node1 --json").await.unwrap();
+    let spares = [
+        Machine::boot(hosts, 4, "node4").await,
+        Machine::boot(hosts, 5, "node5").await,
+    ];
+    // The list lacks the third machine, as it does after an earlier replacement.
+    let join = |options: &str| {
+        let token = sha256_hex(b"cloud-init");
+        format!("conclave setup --join 192.0.2.11 --token {token} --nodes 3 --json --replace-after 0 {options}")
+    };
+    let impatient = join("--join-timeout 0 --replace node3");
+
+    // At first only the joining machine reaches the node, and then only a member that does not admit the machine.
+    cut_third_machine(hosts, "add", &[1, 2]);
+    let is_third_down = |nodes: &[Value]| {
+        nodes
+            .iter()
+            .any(|node| node["name"] == "node3" && node["alive"] == false)
+    };
+    wait_for_nodes(&first, "the loss of node3", is_third_down).await;
+    assert_refused(&spares[0], &impatient, "node3 is running").await;
+    cut_third_machine(hosts, "add", &[4, 5]);
+    cut_third_machine(hosts, "delete", &[2]);
+    assert_refused(&spares[0], &impatient, "node3 is running").await;
+
+    // Nothing reaches the node now, and two machines compete for its place.
+    cut_third_machine(hosts, "add", &[2]);
+    wait_for_nodes(&first, "the loss of node3", is_third_down).await;
+    let script = join("--join-timeout 30");
+    let (fourth, fifth) = tokio::join!(spares[0].run(&script), spares[1].run(&script));
+    let ((Ok(joined), Err(refusal)) | (Err(refusal), Ok(joined))) = (&fourth, &fifth) else {
+        panic!("exactly one machine must join: {fourth:?}, {fifth:?}");
+    };
+    assert_eq!(joined["changes"][0], "removed node3, which was down");
+    assert!(refusal.contains("already has 3 nodes"), "{refusal}");
+
+    // The replaced node returns.
+    cut_third_machine(hosts, "delete", &[1, 2, 4, 5]);
+    let login = format!("admin:{PASSWORD}");
+    let ca_file = third.identity_file("ca.pem");
+    let create_tenant = |address: &str| {
+        let url = format!("https://{address}/api/v3.1/tenants/late");
+        curl(&[
+            "--cacert",
+            ca_file.to_str().unwrap(),
+            "--user",
+            &login,
+            "--request",
+            "POST",
+            &url,
+        ])
+    };
+    assert_eq!(create_tenant("192.0.2.13")["error_code"], "service_unavailable");
+    assert_eq!(hosts.ip(3, "address show to 192.0.2.10"), "");
+    assert_eq!(create_tenant("192.0.2.10")["name"], "late");
+    let is_complete = |nodes: &[Value]| {
+        nodes.len() == 3
+            && nodes
+                .iter()
+                .all(|node| node["alive"] == true && node["name"] != "node3")
+    };
+    wait_for_nodes(&first, "three running nodes", is_complete).await;
+}
+
+#[test]
+#[ignore = "extended suite `full`; the tests of `predecessor` in `cluster-state` cover the decision"]
+fn one_machine_replaces_a_node_that_nothing_reaches_and_that_node_stays_harmless() {
+    let Some(hosts) = Hosts::new(5) else { return };
+    hosts.add_shared_segment();
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    runtime.unwrap().block_on(replace_a_node_that_is_cut_off(&hosts));
 }
