@@ -75,7 +75,8 @@ pub(crate) async fn reject_writes(State(state): State<RestState>, request: Reque
     };
     match served {
         Some(request) => next.run(request).await,
-        None => Rejection(Error::unavailable(reason)).into_response(),
+        // Clients and the console would take 503 for a failover, which passes by itself.
+        None => Rejection(Error::illegal_action(reason)).into_response(),
     }
 }
 

@@ -283,7 +283,7 @@ async fn check_read_only(production: &Production) {
         ),
         (control.as_str(), json!({"action": "force-resume"})),
     ] {
-        api.assert_rejected(request, body, &["503", "read-only"]).await;
+        api.assert_rejected(request, body, &["400", "read-only"]).await;
     }
     let file = "/resources/deployments/default_tenant/scheduled/lost";
     let refusal = call(&api.0, "PUT", file, json!("lost")).await.unwrap_err();

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::{
     BackupDir, RECOVER, api, assert_fails, files_below, run, start, wait_for_causes, wait_for_recovery_point, wipe,
 };
+use crate::console::browser::Browser;
 
 pub(super) async fn write(test: &TestCluster, node: u8, name: &str) {
     api(test, node, "PUT", &format!("secrets/{name}"), json!({"value": name})).await;
@@ -109,7 +110,7 @@ pub(super) async fn assert_held_after_revert(test: &TestCluster, backups: &Backu
     api.assert_rejected(
         "PUT /secrets/refused",
         json!({"value": "refused"}),
-        &["503", "read-only"],
+        &["400", "read-only"],
     )
     .await;
     api.get("/secrets").await;
@@ -154,6 +155,17 @@ async fn a_reverted_node_moves_above_its_own_archive_only_with_consent() {
     assert_restore_has(&test, ["early", "later"]).await;
 }
 
+/// A user can log in and read, and the console says why it offers no change.
+fn assert_console_is_read_only(test: &TestCluster) {
+    let browser = Browser::start();
+    let admin = test.cluster.admin();
+    let url = format!("{}/console/tenants/default_tenant/secrets", test.cluster.node(1).rest);
+    browser.log_in(&url, &admin.username, admin.password.expose());
+    browser.wait_for_text("main", "early");
+    let reason = browser.evaluate("return document.querySelector('button.unavailable')?.title", "");
+    assert!(reason.to_string().contains("This cluster is read-only"), "{reason}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended suite `full`; the test above covers the hold and the claim"]
 async fn each_revert_needs_its_own_decision_and_a_restore_keeps_the_newer_writes() {
@@ -185,6 +197,7 @@ async fn each_revert_needs_its_own_decision_and_a_restore_keeps_the_newer_writes
 
     revert_to(&test, &image).await;
     assert_held_after_revert(&test, &backups).await;
+    assert_console_is_read_only(&test);
     test.stop(1).await;
     run(&test, 1, &["backup", "restore", "--replace-database"]);
     start(&test, 1).await;
