@@ -187,6 +187,14 @@ async fn plugin_is_installed_once_without_looking_up_cloudifys_packages() {
     assert_eq!(*user.requested.lock(), BTreeSet::from(["helper".to_owned()]));
     let wheels = json!(["helper-1.0-py3-none-any.whl", "small_plugin-1.0-py3-none-any.whl"]);
     assert_eq!(api.list("/plugins").await[0]["wheels"], wheels);
+    let python = api.get("/plugin-python").await["version"]
+        .as_str()
+        .unwrap()
+        .replace('.', "");
+    assert_eq!(
+        api.list("/plugins").await[0]["supported_py_versions"],
+        json!([format!("py{python}")])
+    );
     api.deploy("app", APP, &[]).await;
     api.run("app", "install", json!({})).await;
     let instance = api.instances("app", "app").await.remove(0);

@@ -71,6 +71,13 @@ pub struct UploadPlugin {
     pub visibility: SetVisibility,
 }
 
+/// The Python in which a manager prefers to run plugins.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct PluginPython {
+    /// The major and minor version, such as `3.11`.
+    pub version: String,
+}
+
 /// One plugin, or a list if the upload was a bundle.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]

@@ -203,6 +203,18 @@ impl PluginEnvironments {
         packed.await.map_err(recoverable)?.map_err(recoverable)
     }
 
+    /// Returns the Python version of the default base environment, such as `3.11`, without building that environment.
+    ///
+    /// # Errors
+    /// Fails if this machine has no usable Python.
+    pub async fn preferred_python(&self) -> Result<String, OperationError> {
+        let version = match self.inner.configured().await? {
+            Some(base) => base.version,
+            None => self.inner.default_version().await?,
+        };
+        Ok(version.to_string())
+    }
+
     /// Returns the value of `CFY_PLUGINS_ROOT` for operations.
     pub fn root(&self) -> &Path {
         self.inner.store.root()

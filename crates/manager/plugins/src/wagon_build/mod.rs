@@ -37,7 +37,7 @@ pub struct WagonBuildOptions {
     pub source: PluginSource,
     /// Files that replace the plugin's own YAML files.
     pub yaml_files: Vec<PathBuf>,
-    /// Versions such as `3.11`, or paths of interpreters. The default is the one that a node here would prefer.
+    /// Versions such as `3.11`, or paths of interpreters. The default is the one that a node would prefer.
     pub pythons: Vec<String>,
     /// Interpreters that take precedence over those on `PATH`.
     pub interpreters: Vec<PathBuf>,

@@ -29,7 +29,7 @@ pub(super) async fn select_interpreters(
         let versions: Vec<String> = available.iter().map(|python| python.version.to_string()).collect();
         WagonBuildError(format!(
             "this machine has no Python {name} that the build's account can run (available: [{}]). Install it where \
-             all accounts can read it, and pass its path with --python",
+             all accounts can read it and pass its path with --python, or run the command on a node",
             versions.join(", ")
         ))
     };

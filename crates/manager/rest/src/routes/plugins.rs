@@ -2,9 +2,10 @@
 
 use axum::extract::Request;
 use conclave_model::{
-    DownloadPlugin, DownloadPluginYaml, ErrorCode, Plugin, PluginId, PluginsUpdate, UploadPlugin, UploadedPlugins,
+    DownloadPlugin, DownloadPluginYaml, ErrorCode, Plugin, PluginId, PluginPython, PluginsUpdate, UploadPlugin,
+    UploadedPlugins,
 };
-use conclave_services::{Result, Session};
+use conclave_services::{Error, Result, Session};
 
 use crate::list::list;
 use crate::object;
@@ -50,6 +51,8 @@ pub(super) fn routes() -> Vec<Route> {
         PATCH "/plugins/{id}/set-visibility", ResourceSetVisibility =>
             Session::visibility_set<Plugin>(id: Path, request: Body)
                 .audited("set visibility", "visibility private_resource");
+        /// Returns the Python version for which the responding manager wants wagons to be built.
+        GET "/plugin-python", PluginList => python(state: Raw);
         /// Lists updates of plugins.
         GET "/plugins-updates", PluginsUpdateList => list<PluginsUpdate>(selection: Raw);
         /// Returns an update of plugins.
@@ -89,6 +92,12 @@ async fn upload(
     )
     .await?;
     session.plugin_upload(options, archive).await
+}
+
+async fn python(_: &Session, state: RestState) -> Result<PluginPython> {
+    let version = state.environments.preferred_python().await;
+    let version = version.map_err(|error| Error::unavailable(error.message))?;
+    Ok(PluginPython { version })
 }
 
 async fn archive(session: &Session, id: PluginId, options: DownloadPlugin) -> Result<Download> {

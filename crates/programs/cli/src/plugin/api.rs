@@ -1,10 +1,11 @@
 //! A client for the plugin routes of the REST API, which acts as the user of a `cfy` profile.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
-use conclave_model::{Plugin, VisibilityLevel};
+use conclave_model::{Plugin, PluginPython, VisibilityLevel};
 use conclave_net::HttpsClient;
 use http::Method;
 use http_body_util::Full;
@@ -13,6 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::profile::Profile;
+use super::report;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// A wagon can have hundreds of megabytes, which the manager replicates before it responds.
@@ -26,6 +28,26 @@ struct Page<T> {
 #[derive(Deserialize)]
 struct ErrorBody {
     message: String,
+}
+
+struct ApiRequest<'a> {
+    method: Method,
+    path: &'a str,
+    content_type: &'static str,
+    body: Bytes,
+    timeout: Duration,
+}
+
+impl<'a> ApiRequest<'a> {
+    fn new(method: Method, path: &'a str, body: Bytes) -> Self {
+        Self {
+            method,
+            path,
+            content_type: "application/json",
+            body,
+            timeout: REQUEST_TIMEOUT,
+        }
+    }
 }
 
 pub(super) struct PluginApi {
@@ -47,6 +69,24 @@ impl PluginApi {
         &self.profile.tenant
     }
 
+    /// Returns the Python versions of all managers that respond.
+    pub(super) async fn python_versions(&self) -> Result<Vec<String>> {
+        let mut versions = BTreeSet::new();
+        let mut failures = Vec::new();
+        for url in &self.profile.urls {
+            let request = ApiRequest::new(Method::GET, "/plugin-python", Bytes::new());
+            match self.send_to::<PluginPython>(std::slice::from_ref(url), &request).await {
+                Ok(python) => versions.extend([python.version]),
+                Err(error) => failures.push(format!("failed to ask {url} for its Python version: {error}")),
+            }
+        }
+        ensure!(!versions.is_empty(), "{}. Name it with --python", failures.join("; "));
+        for failure in failures {
+            report(&format!("warning: {failure}"));
+        }
+        Ok(versions.into_iter().collect())
+    }
+
     /// Returns the tenant's own uploads of a package.
     pub(super) async fn uploads(&self, package: &str) -> Result<Vec<Plugin>> {
         let listed = self
@@ -64,13 +104,12 @@ impl PluginApi {
 
     pub(super) async fn upload(&self, archive: Vec<u8>, visibility: VisibilityLevel) -> Result<Plugin> {
         let path = format!("/plugins?visibility={visibility}");
-        let uploaded = self.send(
-            Method::POST,
-            &path,
-            "application/octet-stream",
-            archive.into(),
-            UPLOAD_TIMEOUT,
-        );
+        let request = ApiRequest {
+            content_type: "application/octet-stream",
+            timeout: UPLOAD_TIMEOUT,
+            ..ApiRequest::new(Method::POST, &path, archive.into())
+        };
+        let uploaded = self.send_to(&self.profile.urls, &request);
         uploaded.await.context("failed to upload the plugin")
     }
 
@@ -95,35 +134,28 @@ impl PluginApi {
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        self.send(Method::GET, path, "application/json", Bytes::new(), REQUEST_TIMEOUT)
-            .await
+        let request = ApiRequest::new(Method::GET, path, Bytes::new());
+        self.send_to(&self.profile.urls, &request).await
     }
 
     async fn change<T: DeserializeOwned>(&self, method: Method, path: &str, body: &Value) -> Result<T> {
-        let body = body.to_string().into();
-        self.send(method, path, "application/json", body, REQUEST_TIMEOUT).await
+        let request = ApiRequest::new(method, path, body.to_string().into());
+        self.send_to(&self.profile.urls, &request).await
     }
 
     /// Tries the managers in turn. A repeated request does no harm, because a manager refuses a duplicate upload.
-    async fn send<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        content_type: &str,
-        body: Bytes,
-        timeout: Duration,
-    ) -> Result<T> {
+    async fn send_to<T: DeserializeOwned>(&self, urls: &[String], request: &ApiRequest<'_>) -> Result<T> {
         let mut failures = Vec::new();
-        for url in &self.profile.urls {
+        for url in urls {
             let (login_header, login) = &self.profile.login;
-            let request = http::Request::builder()
-                .method(&method)
-                .uri(format!("{url}/api/v3.1{path}"))
+            let message = http::Request::builder()
+                .method(&request.method)
+                .uri(format!("{url}/api/v3.1{}", request.path))
                 .header(*login_header, login.expose())
                 .header("tenant", self.tenant())
-                .header("content-type", content_type)
-                .body(Full::new(body.clone()))?;
-            let response = match self.client.send_buffered_with_retries(request, timeout).await {
+                .header("content-type", request.content_type)
+                .body(Full::new(request.body.clone()))?;
+            let response = match self.client.send_buffered_with_retries(message, request.timeout).await {
                 Ok(response) => response,
                 Err(error) => {
                     failures.push(error.to_string());

@@ -143,12 +143,10 @@ async fn install_on_managers(api: &PluginApi, plugin: &Plugin) -> Result<Plugin>
 fn describe_failure(plugin: &Plugin) -> Option<String> {
     let failed = manager_states(plugin).find(|manager| manager.state == InstallationState::Error)?;
     Some(format!(
-        "failed to install {} {} on {}: {}\nThe wagon was built for {}. If a node has another Python, name each \
-         version with --python.",
+        "failed to install {} {} on {}: {}",
         plugin.package_name,
         plugin.package_version,
         managers_in(plugin, &InstallationState::Error).join(", "),
         failed.error.as_deref().unwrap_or("the manager gave no reason"),
-        plugin.supported_py_versions.join(", ")
     ))
 }

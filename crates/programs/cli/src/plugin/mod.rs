@@ -54,8 +54,8 @@ pub(crate) struct BuildArgs {
     /// A YAML file to use instead of those in the package. Can be repeated.
     #[arg(long, short, value_name = "FILE")]
     yaml: Vec<PathBuf>,
-    /// A Python to build for, as a version such as 3.13 or as a path. Can be repeated [default: the one that a node on
-    /// this machine uses].
+    /// A Python to build for, as a version such as 3.13 or as a path. Can be repeated [default: those of the
+    /// managers, or without a manager the one nearest to 3.11].
     #[arg(long)]
     python: Vec<String>,
     /// Output JSON.
@@ -74,30 +74,33 @@ fn report(text: &str) {
 impl BuildArgs {
     fn options(&self) -> Result<WagonBuildOptions> {
         let source = PluginSource::parse(&self.source, Path::new(&self.source).exists());
-        let mut options = WagonBuildOptions {
+        Ok(WagonBuildOptions {
             source: source.map_err(anyhow::Error::msg)?,
             yaml_files: self.yaml.clone(),
             pythons: self.python.clone(),
-            interpreters: Vec::new(),
+            interpreters: configured_interpreters(),
             secret_dirs: vec![profile::cfy_dir()],
             report,
-        };
-        if let Some(config) = local_node() {
-            options.interpreters = config.operations.interpreters;
-            if let Some(base) = config.operations.python.filter(|_| self.python.is_empty()) {
-                options.pythons.push(base.display().to_string());
-            }
-        }
-        Ok(options)
+        })
     }
 }
 
-/// Returns the configuration of this machine's node, if it has one.
-fn local_node() -> Option<conclave_config::NodeConfig> {
+/// Returns the interpreters that the configuration of this machine's node names, if there is a node.
+fn configured_interpreters() -> Vec<PathBuf> {
     let path = std::env::var_os("CONCLAVE_CONFIG").map_or_else(|| conclave_config::DEFAULT_FILE.into(), PathBuf::from);
-    let loaded = path.exists().then(|| conclave_config::load(&path))?;
-    let warn = |error: &_| report(&format!("warning: looking for Python only on PATH: {error}"));
-    loaded.inspect_err(warn).ok()
+    if !path.exists() {
+        return Vec::new();
+    }
+    match conclave_config::load(&path) {
+        Ok(config) => {
+            let operations = config.operations;
+            operations.python.into_iter().chain(operations.interpreters).collect()
+        }
+        Err(error) => {
+            report(&format!("warning: looking for Python only on PATH: {error}"));
+            Vec::new()
+        }
+    }
 }
 
 pub(crate) async fn run(command: PluginCommand) -> Result<()> {
@@ -120,8 +123,11 @@ pub(crate) async fn run(command: PluginCommand) -> Result<()> {
 }
 
 async fn run_install(arguments: &BuildArgs, tenant: Option<String>, visibility: Option<VisibilityLevel>) -> Result<()> {
-    let options = arguments.options()?;
+    let mut options = arguments.options()?;
     let api = PluginApi::connect(Profile::load(tenant)?).await?;
+    if options.pythons.is_empty() {
+        options.pythons = api.python_versions().await?;
+    }
     let install::Outcome { plugin, is_changed } = install::install(&api, &options, visibility).await?;
     if arguments.json {
         print_line(json!({
