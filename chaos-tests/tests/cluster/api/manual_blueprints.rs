@@ -13,9 +13,11 @@ use conclave_yaml::to_json;
 use serde_json::{Map, Value, json};
 
 /// The plugins that the guides tell the reader to upload, with their versions and files in `CONCLAVE_CORPUS`.
-const PLUGINS: [(&str, &str, &str); 3] = [
+const PLUGINS: [(&str, &str, &str); 5] = [
     ("cloudify-ansible-plugin", "3.1.6", "plugin.yaml"),
     ("cloudify-aws-plugin", "3.1.7", "plugin_1_5.yaml"),
+    ("cloudify-helm-plugin", "0.4.12", "plugin_1_5.yaml"),
+    ("cloudify-kubernetes-plugin", "2.13.32", "plugin_1_5.yaml"),
     ("cloudify-terraform-plugin", "0.20.2", "plugin_1_4.yaml"),
 ];
 const SURROUNDINGS: &str = "
@@ -75,7 +77,7 @@ pub(super) fn code_blocks(page: &str) -> Vec<CodeBlock> {
 fn yaml_blocks(page: &str) -> Vec<(usize, String)> {
     let mut blocks = Vec::new();
     for block in code_blocks(page) {
-        let is_marked = ["yaml", "yml"].contains(&block.language.as_str());
+        let is_marked = ["yaml", "yml"].contains(&block.language.as_str()) && !block.text.starts_with("#cloud-config");
         if is_marked || block.text.contains("tosca_definitions_version:") {
             blocks.push((block.line, block.text));
         }
