@@ -34,6 +34,8 @@ features! {
     ExtendedBackups since 7,
     /// Schedules with a time zone. Version 0.6 could not parse their recurrence.
     ScheduleTimeZones since 7,
+    /// Updates in several batches. Version 0.6 would take one over, and end it after its first batch.
+    UpdateBatches since 7,
     /// Approvals and their webhook event. Version 0.6 would start an execution that nobody has approved.
     Approvals since 7,
 }

@@ -5,15 +5,14 @@ use conclave_runtime::compute;
 use conclave_store::{
     InstanceChange, InstanceCheckResult, JsonText, Masked, NewGraph, Progress, StoreError, StoredOperation, Transition,
 };
-use conclave_types::{ALLOW_REINSTALL_LABEL, ExecutionStatus, GraphId, OperationState, UPDATE_BATCH_LABEL};
-use conclave_workflow::{Graph, Phase, Program, Step, Task, TaskKind, Topology};
+use conclave_types::{ALLOW_REINSTALL_LABEL, ExecutionStatus, Feature, GraphId, OperationState, UPDATE_BATCH_LABEL};
+use conclave_workflow::{Graph, Phase, Program, Step, Task, TaskKind, Topology, UpdateBatch};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::events::task_event;
 use crate::mask::DeploymentMask;
 use crate::run::{RandomIds, Run, StopReason};
-use crate::topology::stored_instances;
 
 /// A larger graph is stored in batches, before its first step.
 const MAX_DEFERRED_TASKS: usize = 500;
@@ -42,13 +41,10 @@ impl Run {
     async fn topology_for_update(&self) -> Result<Topology, StopReason> {
         let (store, claim) = (self.store(), &self.claim);
         let mut topology = self.topology_for_consent().await?;
-        topology.batch_label = self.retry(|| store.label_values(claim, UPDATE_BATCH_LABEL)).await?;
-        if topology.has_scaled_nodes() {
-            let rows = || store.deployment_rows_get(&claim.tenant, &claim.deployment);
-            let rows = self.retry(rows).await?;
-            let instances = compute(move || stored_instances(&rows)).await?;
-            topology.set_scaling_groups(instances.map_err(unreadable_deployment)?);
-        }
+        topology.batch_label = match self.retry(|| store.supports(Feature::UpdateBatches)).await? {
+            true => self.retry(|| store.label_values(claim, UPDATE_BATCH_LABEL)).await?,
+            false => [UpdateBatch::ALL_AT_ONCE.to_owned()].into(),
+        };
         Ok(topology)
     }
 

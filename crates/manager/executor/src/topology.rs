@@ -56,7 +56,7 @@ pub(crate) fn planned_node(row: &NewNode) -> Result<Node> {
     })
 }
 
-pub(crate) fn stored_instances(rows: &DeploymentRows) -> Result<Vec<NodeInstance>> {
+fn stored_instances(rows: &DeploymentRows) -> Result<Vec<NodeInstance>> {
     let mut instances = Vec::new();
     for row in &rows.instances {
         instances.push(NodeInstance {

@@ -121,21 +121,6 @@ impl Topology {
         groups.filter_map(|group| group.name.as_deref().zip(group.id.as_deref()))
     }
 
-    /// Returns whether some node has more than one instance.
-    pub fn has_scaled_nodes(&self) -> bool {
-        let mut nodes = HashSet::new();
-        !self.instances.iter().all(|instance| nodes.insert(&instance.node_id))
-    }
-
-    /// Takes the scaling groups of the instances from other rows of the same instances.
-    pub fn set_scaling_groups(&mut self, rows: Vec<NodeInstance>) {
-        for row in rows {
-            if let Some(at) = self.positions.get(&row.id) {
-                self.instances[*at].scaling_groups = row.scaling_groups;
-            }
-        }
-    }
-
     pub(crate) fn state_of(&self, instance: &str) -> &str {
         let state = self.instance(instance).and_then(|instance| instance.state.as_deref());
         state.unwrap_or("uninitialized")

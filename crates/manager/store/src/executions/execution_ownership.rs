@@ -422,7 +422,8 @@ impl Store {
                 'agent_config', jsonb_build_object('install_method', properties #> '{agent_config,install_method}')) END
                     AS properties
             FROM nodes WHERE deployment_row_id = $1) n";
-        let instances = "SELECT to_json(i) FROM (SELECT id, node_id, state, host_id, relationships, system_properties
+        let instances = "SELECT to_json(i) FROM (SELECT id, node_id, state, host_id, relationships, system_properties,
+                scaling_groups
             FROM node_instances WHERE deployment_row_id = $1 ORDER BY node_id, index) i";
         let client = self.client().await?;
         let mut lists = [Vec::new(), Vec::new()];

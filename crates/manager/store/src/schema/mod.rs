@@ -13,6 +13,7 @@ pub(crate) mod views;
 
 use std::time::Duration;
 
+use conclave_types::Feature;
 use refinery::{Migration, Runner, Target};
 use tokio::time::Instant;
 use tokio_postgres::Client;
@@ -124,6 +125,16 @@ impl Store {
     /// Fails if the database cannot be written. Nothing has changed then.
     pub async fn schema_finalize(&self, release: &SchemaRelease, version: u32) -> Result<(), StoreError> {
         pause_if_locked(self.try_finalize(release, version).await).await
+    }
+
+    /// Returns whether the database has been finalized for the cluster version that a feature needs.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read.
+    pub async fn supports(&self, feature: Feature) -> Result<bool, StoreError> {
+        let client = self.client().await?;
+        let row = client.read_one("SELECT finalized FROM upgrades.state", &[]).await?;
+        Ok(feature.is_enabled_in(row.get::<_, i32>(0).cast_unsigned()))
     }
 
     async fn try_finalize(&self, release: &SchemaRelease, version: u32) -> Result<(), StoreError> {
