@@ -194,7 +194,16 @@ async fn requests_that_start_work_take_effect_once_despite_interruptions() {
     let members = json!({"add": {"deployment_ids": ["a"], "new_deployments": [{}]}});
     requests.check("PATCH /deployment-groups/{id}", "group", members).await;
 
-    requests.check("POST /execution-groups", "", group_update()).await;
+    let rollout = requests.check("POST /execution-groups", "", group_update()).await;
+    requests
+        .check("POST /execution-groups/{id}/revert", id_of(&rollout), json!({}))
+        .await;
+    let preview = json!({"inputs": {"version": 5}, "preview": true});
+    let api = requests.test.api(1);
+    let preview = api.send("POST /deployment-updates/a/update/initiate", preview).await;
+    requests
+        .check("POST /deployment-updates/{id}/apply", id_of(&preview), json!({}))
+        .await;
     for (method, version) in [("POST", 3), ("PUT", 4)] {
         let route = format!("{method} /deployment-updates/{{id}}/update/initiate");
         requests

@@ -144,7 +144,7 @@ async fn a_group_update_pauses_at_its_first_failure_and_can_be_continued_cancell
     let given = api.get("/deployments/us?include_given_inputs=true").await;
     assert_eq!(given["given_inputs"], json!({}));
 
-    let unlimited = roll_out(&api, "staging", json!({"max_failures": 0})).await;
+    let unlimited = roll_out(&api, "staging", json!({"max_failures": 4})).await;
     assert!(!settle(&api, &unlimited).await.contains("queued"));
     assert_eq!(releases(&api).await, "v1 staging staging staging");
 }
@@ -173,6 +173,12 @@ async fn a_limit_counts_refusals_in_their_turn_and_applies_to_any_workflow() {
         "deployment_ids": ["us", "asia", "eu"], "concurrency": 1, "max_failures": 2,
     });
     let group = path_of(&api.send("POST /execution-groups", request).await);
+    api.assert_rejected(
+        &format!("PATCH {group}"),
+        json!({"max_failures": 0}),
+        &["400", "max_failures"],
+    )
+    .await;
     assert_eq!(settle(&api, &group).await, "us:failed asia:failed eu:queued");
     api.assert_rejected(&format!("POST {group}/revert"), json!({}), &["400", "not an update"])
         .await;

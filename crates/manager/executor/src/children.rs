@@ -88,7 +88,7 @@ impl Run {
             allow_custom_parameters: true,
             force: false,
             concurrency: CONCURRENCY,
-            max_failures: 0,
+            max_failures: None,
         };
         let start = || async {
             // An earlier attempt may have stored the executions although its response was lost.

@@ -40,8 +40,8 @@ pub struct ExecutionGroupRequest {
     pub force: bool,
     /// Maximum number of concurrent executions. None starts while it is 0.
     pub concurrency: i32,
-    /// The number of failures at which the group pauses, or 0 for no limit.
-    pub max_failures: i32,
+    /// The number of failures at which the group pauses.
+    pub max_failures: Option<i32>,
 }
 
 impl ExecutionGroupRequest {

@@ -167,9 +167,8 @@ pub struct StartExecutionGroup {
     /// The number of executions that run concurrently. The default is 5.
     #[schemars(range(min = 0))]
     pub concurrency: Option<i32>,
-    /// The number of failures at which the group pauses. 0 means no limit. The default is 1 for an update, and
-    /// otherwise 0.
-    #[schemars(range(min = 0))]
+    /// The number of failures at which the group pauses. The default is 1 for an update, and otherwise no limit.
+    #[schemars(range(min = 1))]
     pub max_failures: Option<i32>,
 }
 
@@ -179,8 +178,8 @@ pub struct UpdateExecutionGroup {
     /// 0 pauses the group. Another value also continues a group that its failures have paused.
     #[schemars(range(min = 0))]
     pub concurrency: Option<i32>,
-    /// 0 removes the limit.
-    #[schemars(range(min = 0))]
+    /// The number of failures at which the group pauses.
+    #[schemars(range(min = 1))]
     pub max_failures: Option<i32>,
     /// The deployment group that receives the deployments whose execution succeeds.
     pub success_group_id: Option<String>,

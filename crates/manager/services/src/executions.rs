@@ -179,7 +179,7 @@ impl Session {
         for parameters in per_deployment.chain([&request.default_parameters]) {
             self.authorize_operation_inputs(parameters)?;
         }
-        let default_max_failures = i32::from(request.workflow_id == GROUP_UPDATE_WORKFLOW);
+        let default_max_failures = (request.workflow_id == GROUP_UPDATE_WORKFLOW).then_some(1);
         let request = ExecutionGroupRequest {
             principal: self.principal.clone(),
             tenant: self.tenant()?.to_owned(),
@@ -191,7 +191,7 @@ impl Session {
             allow_custom_parameters: false,
             force: request.force,
             concurrency: request.concurrency.unwrap_or(DEFAULT_CONCURRENCY),
-            max_failures: request.max_failures.unwrap_or(default_max_failures),
+            max_failures: request.max_failures.or(default_max_failures),
         };
         self.record_secrets_sent_to_group(&request).await?;
         for deployment in self.executor.group_deployments(&request).await? {

@@ -77,7 +77,7 @@ impl Session {
             force: false,
             concurrency: group.paused_concurrency.unwrap_or(group.concurrency).max(1),
             // One deployment that cannot return must not keep the bad version on the others.
-            max_failures: 0,
+            max_failures: None,
         };
         let mut replaced = Vec::new();
         for update in self.store.finished_updates(&target).await? {

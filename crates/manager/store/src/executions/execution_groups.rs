@@ -23,8 +23,8 @@ pub struct NewExecutionGroup {
     pub deployment_group: Option<DeploymentGroupId>,
     /// Maximum number of concurrent executions.
     pub concurrency: i32,
-    /// The number of failures at which the group pauses, or 0 for no limit.
-    pub max_failures: i32,
+    /// The number of failures at which the group pauses.
+    pub max_failures: Option<i32>,
 }
 
 /// A group's execution for one deployment.
@@ -40,7 +40,6 @@ pub struct GroupExecution {
 pub struct ExecutionGroupChange {
     /// Maximum number of concurrent executions.
     pub concurrency: Option<i32>,
-    /// 0 removes the limit.
     pub max_failures: Option<i32>,
     /// The deployment group to which deployments are added when their execution succeeds.
     pub success_group: Option<DeploymentGroupId>,
@@ -78,7 +77,7 @@ impl Store {
         };
         let sql = "INSERT INTO execution_groups (id, tenant_name, visibility, created_by, workflow_id,
                 deployment_group_row_id, concurrency, max_failures)
-            VALUES ($1, $2, $3, $4, $5, $6, $7, nullif($8, 0))";
+            VALUES ($1, $2, $3, $4, $5, $6, $7, $8)";
         transaction
             .write(
                 sql,
@@ -131,7 +130,7 @@ impl Store {
         let mut client = self.writer(target).await?;
         let transaction = client.transaction().await?;
         let sql = "UPDATE execution_groups
-            SET concurrency = coalesce($3, concurrency), max_failures = nullif(coalesce($4, max_failures), 0)
+            SET concurrency = coalesce($3, concurrency), max_failures = coalesce($4, max_failures)
             WHERE tenant_name = $1 AND id = $2";
         let found = transaction
             .write(sql, &[&tenant, &id, &change.concurrency, &change.max_failures])

@@ -154,7 +154,7 @@ async fn group_concurrency_limit_holds_under_concurrent_changes() {
             workflow: "install".into(),
             deployment_group: None,
             concurrency: 3,
-            max_failures: 0,
+            max_failures: None,
         };
         let executions = (0..12).map(|number| GroupExecution {
             execution: NewExecution {

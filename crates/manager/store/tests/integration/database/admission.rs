@@ -110,7 +110,7 @@ impl Fixture {
             workflow: members[0].workflow.clone(),
             deployment_group: None,
             concurrency: 1,
-            max_failures: 0,
+            max_failures: None,
         };
         let member = |execution| GroupExecution {
             execution: NewExecution {
