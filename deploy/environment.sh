@@ -254,15 +254,17 @@ need_openapi_python_client() {
     need_python openapi-python-client-0.29.1 openapi-python-client==0.29.1
 }
 
-# A plugin that people use, packed as they pack it: need_cfy first.
+# Builds the wagon of the AWS plugin from the package index: need_aws_plugin CONCLAVE_PROGRAM
 need_aws_plugin() {
     local dir="$cache/cloudify-aws-plugin-3.1.7"
-    [ -e "$dir/complete" ] && return
-    say "packing cloudify-aws-plugin 3.1.7"
+    [ ! -e "$dir/built" ] || return 0
+    say "building cloudify-aws-plugin 3.1.7"
     rm -rf "$dir"
     mkdir -p "$dir"
-    quietly "$cache/cloudify-7.0.5/bin/wagon" create --output-directory "$dir" cloudify-aws-plugin==3.1.7
-    touch "$dir/complete"
+    # The package has no YAML file, and the wagon's users bring their own.
+    echo 'plugins: {}' > "$dir/plugin.yaml"
+    quietly "$1" plugin build cloudify-aws-plugin==3.1.7 --yaml "$dir/plugin.yaml" --output "$dir"
+    touch "$dir/built"
 }
 
 # What looks at the console: a linter, a checker of types, and one of what people with disabilities would run into.

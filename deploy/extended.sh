@@ -96,7 +96,8 @@ suite_aws() {
         not_tested "the AWS plugin: CONCLAVE_CORPUS is not set"
         return
     fi
-    need_aws_plugin
+    cargo build --quiet --workspace "${build_options[@]}" --bin conclave
+    need_aws_plugin "$CARGO_TARGET_DIR/debug/conclave"
     long_tests '^integrations::aws::'
 }
 

@@ -6,11 +6,11 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use conclave_chaos_tests::{Cfy, TestCluster, call, package_dir, python_program, wagon, wait_for};
+use conclave_chaos_tests::{Cfy, TestCluster, call, package_dir, program, python_program, wagon, wait_for};
 use conclave_testkit::{TestServer, free_port};
 use serde_json::{Value, json};
 
-/// Long timeout, because the first operation on a manager waits for the plugin to be installed there.
+/// Long timeout, because each of the plugin's operations imports large libraries.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A moto server that mocks AWS. It is killed when this value is dropped.
@@ -105,6 +105,25 @@ fn plugin_yaml() -> PathBuf {
     Path::new(&corpus).join("resources/plugins/cloudify-aws-plugin/3.1.7/plugin.yaml")
 }
 
+/// Installs the plugin by its package name, as the user with this home directory. The wheels that `need_aws_plugin` has
+/// collected take the place of the package index.
+fn install_plugin(home: &Path, plugin_yaml: &Path) {
+    let unpacked = tempfile::tempdir().unwrap();
+    let run = |command: &mut Command| {
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    let unpack = r#"python3 -m zipfile -e "$0" "$1"; chmod -R a+rX "$1""#;
+    let wagon = wagon("cloudify-aws-plugin-3.1.7");
+    run(Command::new("sh").args(["-ec", unpack]).arg(wagon).arg(unpacked.path()));
+    run(Command::new(program())
+        .args(["plugin", "install", "cloudify-aws-plugin==3.1.7", "--yaml"])
+        .arg(plugin_yaml)
+        .env("CFY_WORKDIR", home)
+        .env("PIP_NO_INDEX", "1")
+        .env("PIP_FIND_LINKS", unpacked.path().join("cloudify-aws-plugin/wheels")));
+}
+
 fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
@@ -166,9 +185,7 @@ impl Fixture {
         });
         let test = TestCluster::three_with(config.as_object().unwrap().clone()).await;
         let cfy = Arc::new(Cfy::admin(&test, "user1", 1));
-        let wagon = wagon("cloudify-aws-plugin-3.1.7");
-        let upload = ["plugins", "upload", path_str(&wagon), "-y", path_str(&plugin_yaml)];
-        cfy.assert_output(&upload, &["Plugin uploaded"]);
+        install_plugin(&test.dir().join("user1"), &plugin_yaml);
         for (key, value) in [("aws_access_key_id", "nobody"), ("aws_secret_access_key", "nothing")] {
             cfy.assert_output(&["secrets", "create", key, "-s", value], &["created"]);
         }
@@ -231,7 +248,7 @@ async fn check_tag_and_heal_keep_the_machine(fixture: &Fixture, blueprint: &str)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "three managers install the plugin one after the other: `deploy/test --extended`"]
+#[ignore = "three managers install the plugin: `deploy/test --extended`"]
 async fn aws_plugin_install_resumes_on_another_manager() {
     let fixture = Fixture::start().await;
     let installing = {
