@@ -2,7 +2,7 @@
 
 use conclave_cluster_state::settings::{FAILOVER_PAUSED, NODE_DRAINED, RESTORE_HOLD, UNCLAIMED};
 use conclave_cluster_state::{Origin, RequestTopic, Trigger};
-use conclave_status::{Cause, CauseCode, Severity};
+use conclave_status::{Cause, CauseCode, Severity, is_startup_symptom};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +42,9 @@ impl Changes<'_> {
     /// Updates the causes from two consecutive samples of the status. A cause starts or ends only if both samples
     /// agree, which debounces the brief causes of a normal switchover.
     pub(super) fn record_causes(&mut self, previous: &[Cause], current: &[Cause]) {
+        let has_node_fault = self.has_unplanned_node_fault(previous, current);
+        // Recent planned work does not excuse the loss of redundancy that a fault of another node prolongs.
+        let follows_fault = |code: CauseCode| code == CauseCode::NoRedundancy && has_node_fault;
         for mut active in std::mem::take(&mut self.summary.causes) {
             let [was_present, is_present] =
                 [previous, current].map(|sample| sample.iter().any(|cause| active.is(cause)));
@@ -49,7 +52,8 @@ impl Changes<'_> {
                 self.record_cause_end(&active);
                 continue;
             }
-            if was_present && is_present && self.has_outlasted_its_work(&active) {
+            let is_unexplained = self.has_outlasted_its_work(&active) || follows_fault(active.code);
+            if was_present && is_present && active.origin.is_planned() && is_unexplained {
                 active.origin = Origin::new(Trigger::HealthCheck).because("planned work no longer explains it");
                 self.add_cause(EventKind::CauseStarted, &active, active.why.clone());
             }
@@ -58,13 +62,24 @@ impl Changes<'_> {
         for cause in previous {
             let is_same = |other: &Cause| other.code == cause.code && other.what == cause.what;
             if current.iter().any(is_same) && self.summary.start_of(cause).is_none() {
-                self.record_cause_start(cause);
+                let origin = self.origin_of_cause(cause.code, cause.subject());
+                self.record_cause_start(cause, origin.filter(|_| !follows_fault(cause.code)));
             }
         }
     }
 
-    fn record_cause_start(&mut self, cause: &Cause) {
-        let origin = self.origin_of_cause(cause.code, cause.subject());
+    /// Returns whether a node's manager or database has failed. The leader may still consider that node alive.
+    fn has_unplanned_node_fault(&self, previous: &[Cause], current: &[Cause]) -> bool {
+        current.iter().any(|cause| {
+            let has_lasted = previous
+                .iter()
+                .any(|other| other.code == cause.code && other.what == cause.what);
+            let is_node_fault = self.summary.nodes.contains_key(cause.subject()) && is_startup_symptom(cause.code);
+            has_lasted && is_node_fault && self.origin_of_cause(cause.code, cause.subject()).is_none()
+        })
+    }
+
+    fn record_cause_start(&mut self, cause: &Cause, origin: Option<Origin>) {
         let active = ActiveCause {
             code: cause.code,
             what: cause.what.clone(),
@@ -97,7 +112,7 @@ impl Changes<'_> {
     /// Other warnings, such as `packet_loss`, are computed from a period, and so always outlast their reason.
     fn has_outlasted_its_work(&self, active: &ActiveCause) -> bool {
         let is_current = active.code.severity() > Severity::Warning || active.code == CauseCode::NoRedundancy;
-        active.origin.is_planned() && is_current && self.origin_of_cause(active.code, active.subject()).is_none()
+        is_current && self.origin_of_cause(active.code, active.subject()).is_none()
     }
 
     fn origin_of_cause(&self, code: CauseCode, subject: &str) -> Option<Origin> {

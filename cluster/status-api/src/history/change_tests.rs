@@ -378,6 +378,24 @@ fn cause_belongs_to_the_latest_work_that_explains_it() {
 }
 
 #[test]
+fn lost_redundancy_is_no_longer_planned_when_another_node_fails_before_it_is_declared_down() {
+    let database_failure = Cause::new(CauseCode::PostgresUnhealthy, "node3/postgres", "", None);
+    for failure in [unreachable("node3"), database_failure] {
+        let mut cluster = Cluster::new();
+        let restart = cluster.stop(2, StopKind::ManagerRestart);
+        cluster.start(2, restart);
+        cluster.declare(2, true);
+        cluster.events();
+        cluster.causes = vec![Cause::new(CauseCode::NoRedundancy, "cluster/redundancy", "", None)];
+        cluster.expect(&[(EventKind::CauseStarted, Trigger::Command)]);
+        cluster.wait(2);
+        cluster.causes.push(failure);
+        let events = cluster.expect(&[(EventKind::CauseStarted, Trigger::HealthCheck); 2]);
+        assert_eq!(events[0].code, Some(CauseCode::NoRedundancy));
+    }
+}
+
+#[test]
 fn old_restart_of_a_primary_that_kept_its_timeline_does_not_excuse_a_failover() {
     let mut cluster = Cluster::new();
     let stop = cluster.stop(1, StopKind::ManagerRestart);
