@@ -20,12 +20,12 @@ class Client:
         context.check_hostname = False
         self.url = url
         self.connection = http.client.HTTPSConnection(urllib.parse.urlsplit(url).netloc, context=context, timeout=120)
+        self.headers = {"Tenant": "default_tenant", "Content-Type": "application/json"}
+        self.log_in(username, password)
+
+    def log_in(self, username: str, password: str) -> None:
         login = base64.b64encode(f"{username}:{password}".encode()).decode()
-        self.headers = {
-            "Authorization": f"Basic {login}",
-            "Tenant": "default_tenant",
-            "Content-Type": "application/json",
-        }
+        self.headers["Authorization"] = f"Basic {login}"
 
     def call(self, method: str, path: str, body: object = None) -> Any:
         return json.loads(self.send(method, path, body))
