@@ -245,6 +245,12 @@ fn plugin_yaml_is_found_in_each_kind_of_source() {
     assert!(!user.path("none").exists());
     write(&user.path("own.yml"), "plugins: {}");
     assert_eq!(user.built_yaml(&["./small-plugin", "-y", "own.yml"]), "plugins: {}");
+    write(
+        &user.path("old.yml"),
+        "plugins: {a: {package_name: small-plugin, package_version: '0.9'}}",
+    );
+    let outdated = ["build", "./small-plugin", "-y", "old.yml", "-o", "none"];
+    user.assert_fails(&outdated, "package_version 0.9");
     user.assert_fails(&["build", "fusion-common", "-o", "none"], "base environment");
     assert_eq!(*user.requested.lock(), BTreeSet::from(["small-plugin".to_owned()]));
 }

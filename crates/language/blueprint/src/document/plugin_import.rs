@@ -109,8 +109,8 @@ pub(super) fn find(
 
 pub(super) fn not_found(spec: &str) -> BlueprintError {
     invalid(format!(
-        "Plugin {spec} not found: no uploaded plugin matches this name and these constraints. Get its wagon and \
-         plugin.yaml from the plugin's releases, or build the wagon with `wagon create`, and run \
+        "Plugin {spec} not found: no uploaded plugin matches this name and these constraints. Run `conclave plugin \
+         install` with its package name, Git URL or directory, or upload a wagon with \
          `cfy plugins upload WAGON -y plugin.yaml`"
     ))
 }

@@ -27,6 +27,7 @@ from typing import Any
 MIN_PIP_VERSION = 23
 YAML_NAME = re.compile(r"plugin(_\d+_\d+)?\.ya?ml")
 YAML_PACKAGE_NAME = re.compile(r"""\bpackage_name["']?\s*:\s*["']?([\w.-]+)""")
+YAML_PACKAGE_VERSION = re.compile(r"""\bpackage_version["']?\s*:\s*["']?(\d[\w.+!-]*)""")
 REQUIREMENT = re.compile(r"Requires-Dist:\s*([\w.-]+)\s*(\[[^\]]*\])?\s*(@\s*\S+)?(.*)", re.DOTALL)
 
 PIP_FILTER_DIR = Path(__file__).parent / "pip-filter"
@@ -165,6 +166,17 @@ def declared_name(yaml_file: Path, package: str) -> str | None:
     return next((name for name in names if canonical(name) == canonical(package)), None)
 
 
+def check_declared_version(yaml_files: list[Path], package: str, version: str) -> None:
+    """Refuses YAML files that name only other versions, because blueprints would then run the code of those."""
+    texts = [file.read_text(errors="replace") for file in yaml_files if declared_name(file, package)]
+    declared = sorted({found for text in texts for found in YAML_PACKAGE_VERSION.findall(text)})
+    if declared and version not in declared:
+        sys.exit(
+            f"{package} has the version {version}, but its YAML file has the package_version {', '.join(declared)}: "
+            "correct that file, or name another one with --yaml"
+        )
+
+
 def find_yaml_files(root: Path, package: str) -> list[Path]:
     """Returns the plugin's YAML files. Below the root, only those that name the package count."""
     found = {}
@@ -236,6 +248,7 @@ def prepare(request: dict[str, Any]) -> dict[str, str]:
         yaml_files = yaml_files_of_sdist(name, version)
     if not yaml_files:
         sys.exit(f"{name} {version} contains no plugin.yaml: take it from its repository, and name it with --yaml")
+    check_declared_version(yaml_files, name, version)
     YAML_DIR.mkdir()
     for file in yaml_files:
         shutil.copyfile(file, YAML_DIR / file.name)
