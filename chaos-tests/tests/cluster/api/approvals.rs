@@ -70,6 +70,8 @@ async fn a_stored_preview_runs_exactly_its_plan_or_is_refused() {
 
     let replaced = preview().await;
     assert_eq!(admin.get(&replaced).await["affected_instances"][0]["node_id"], "server");
+    let changed_code = admin.get(&replaced).await["changed_code"].to_string();
+    assert!(changed_code.contains("File notes.txt changes"), "{changed_code}");
     viewer.assert_rejected(UPDATE, release("v2"), &["403"]).await;
     viewer
         .assert_rejected(&format!("POST {replaced}/apply"), json!({}), &["403"])
@@ -166,6 +168,12 @@ async fn an_update_waits_until_another_permitted_user_decides() {
         .await;
     let rejected = requester.finish(&id).await;
     assert!(rejected["error"].as_str().unwrap().contains("not today"), "{rejected}");
+    // Nobody can revive another user's request in order to approve it.
+    approver.send(&action(&id, ""), json!({"action": "resume"})).await;
+    approver
+        .assert_rejected(&action(&id, "/approve"), json!({}), &["403"])
+        .await;
+    approver.send(&action(&id, ""), json!({"action": "cancel"})).await;
     requester.send(&action(&id, ""), json!({"action": "resume"})).await;
     assert_eq!(only_request(&requester, "shop").await, id);
 
@@ -265,6 +273,16 @@ async fn a_requester_cannot_get_around_an_approval() {
     let recursive = api.start("environment", "uninstall", json!({"recursive": true})).await;
     assert_waits("shop").await;
     assert_eq!(api.finish(&recursive["id"]).await["status"], "failed");
+    // The child's request belongs to the user who has resumed its parent.
+    approver
+        .send(&action(&recursive["id"], ""), json!({"action": "resume"}))
+        .await;
+    let id = only_request(&api, "shop").await;
+    approver
+        .assert_rejected(&action(&id, "/approve"), json!({}), &["403"])
+        .await;
+    api.send(&action(&id, ""), json!({"action": "cancel"})).await;
+    api.finish(&recursive["id"]).await;
 
     let path = "/execution-schedules/purge?deployment_id=shop";
     let schedule = json!({"workflow_id": "uninstall", "since": "2020-01-01T00:00:00.000Z", "recurrence": "1 seconds"});
@@ -278,6 +296,9 @@ async fn a_requester_cannot_get_around_an_approval() {
     api.send(&format!("DELETE {path}"), Value::Null).await;
     api.send(&action(&id, ""), json!({"action": "cancel"})).await;
 
+    let with_label = |label: Value| json!({"labels": [{"csys-requires-approval": "true"}, label]});
+    let instance = api.column("/node-instances?deployment_id=shop", "id").await.remove(0);
+    let forget = format!("PATCH /node-instances/{instance}?force=true");
     let scale_in = json!({"deployment_id": "shop", "nodes": {"server": {"instances": 0}}, "context": {}});
     let modification = api.send("POST /deployment-modifications", scale_in).await;
     let finish = format!(
@@ -286,6 +307,15 @@ async fn a_requester_cannot_get_around_an_approval() {
     );
     for (request, body) in [
         ("PATCH /deployments/shop", json!({"labels": []})),
+        (
+            "PATCH /deployments/shop",
+            with_label(json!({"csys-allow-reinstall": "all"})),
+        ),
+        (
+            "PUT /deployment-groups/all",
+            with_label(json!({"csys-update-batch": "100%"})),
+        ),
+        (forget.as_str(), json!({"state": "deleted", "version": 1})),
         ("DELETE /deployments/shop?force=true", Value::Null),
         ("DELETE /deployments/environment?force=true&recursive=true", Value::Null),
         (

@@ -141,6 +141,12 @@ async fn a_group_update_pauses_at_its_first_failure_and_can_be_continued_cancell
         assert_eq!(settle(&api, &path_of(&revert)).await, expected);
         assert_eq!(releases(&api).await, "v1 v1 v1 hotfix");
     }
+    api.assert_rejected(
+        &format!("POST {partial}"),
+        json!({"action": "resume"}),
+        &["has been reverted"],
+    )
+    .await;
     let given = api.get("/deployments/us?include_given_inputs=true").await;
     assert_eq!(given["given_inputs"], json!({}));
 

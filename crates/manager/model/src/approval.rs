@@ -28,7 +28,8 @@ pub struct Approval {
     pub decided_by: Option<Username>,
     pub decided_at: Option<Time>,
     pub comment: Option<String>,
-    /// The deployment update, if the execution performs one. It has the changes of the plan and the inputs.
+    /// The deployment update, if the execution performs one. It has the blueprints, the inputs, and the changes
+    /// of the plan and the code.
     pub update_id: Option<UpdateId>,
     /// What the execution would do to instances. It is null once the request no longer waits.
     #[serde(default)]

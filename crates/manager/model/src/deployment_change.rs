@@ -64,6 +64,9 @@ pub struct DeploymentUpdate {
     /// What the request skips. A later update does it, unless that skips it too.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending_instances: Vec<AffectedInstances>,
+    /// The files and the versions of plugins that differ, also in components. Lists omit this field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub changed_code: Vec<String>,
     /// Always null, like the remaining fields.
     pub deployment_update_nodes: Value,
     pub deployment_update_deployment: Value,
@@ -94,6 +97,7 @@ pub struct UpdateEffect {
     pub affected: Vec<AffectedInstances>,
     pub possibly_affected: Vec<AffectedInstances>,
     pub pending: Vec<AffectedInstances>,
+    pub changed_code: Vec<String>,
 }
 
 /// Instances of one node that a workflow treats alike.

@@ -3,7 +3,7 @@
 use conclave_executor::StartExecutionRequest;
 use conclave_model::{
     Approval, ApprovalState, CfyCommand, DEFAULT_WAIT_AFTER_FAIL, DecideApproval, DeploymentId, END_APPROVALS_WORKFLOW,
-    Execution, ExecutionId, Label, WorkflowPreview, non_empty, stored,
+    Execution, ExecutionId, Label, NodeInstance, NodeInstanceId, WorkflowPreview, non_empty, stored,
 };
 use conclave_store::Decision;
 use conclave_types::{APPROVAL_LABEL, Feature};
@@ -86,6 +86,25 @@ impl Session {
         self.affected.add(&approval.deployment_id);
         self.affected.add_requester(&approval.requested_by);
         Ok(approval)
+    }
+
+    /// Rejects a user's change of an instance's state, which would let a running deployment count as uninstalled.
+    pub(crate) async fn reject_unapproved_state(&self, id: &NodeInstanceId, state: Option<&str>) -> Result<()> {
+        let instance: NodeInstance = self.read(id).await?;
+        let is_unchanged = state == Some(instance.state.as_str());
+        if is_unchanged
+            || !self
+                .store
+                .requires_approval(self.tenant()?, &instance.deployment_id)
+                .await?
+        {
+            return Ok(());
+        }
+        Err(Error::forbidden(format!(
+            "cannot change the state of instance {id}, because changes of deployment {} require the approval of a \
+             second user",
+            instance.deployment_id
+        )))
     }
 
     pub(crate) fn check_approvals_are_supported(&self) -> Result<()> {

@@ -154,6 +154,11 @@ impl TreeWalk<'_> {
             let deployment = (parent.depth > 0).then_some(parent.info.id.as_str());
             let own = on_demand_preview::of_update(&parent.info.id, &preview, self.options.skip_uninstall);
             self.record_disconnections(own, parent.condition.as_deref());
+            let place = deployment.map(|child| format!(" in deployment {child}"));
+            let in_place = |change: &String| format!("{change}{}", place.as_deref().unwrap_or_default());
+            self.found
+                .changed_code
+                .extend(preview.changed_code.iter().map(in_place));
             for group in preview.affected {
                 self.record(deployment, &parent.info.id, group, parent.condition.as_deref())
                     .await?;

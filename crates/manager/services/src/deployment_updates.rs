@@ -85,6 +85,7 @@ impl Session {
         update.affected_instances = effect.affected;
         update.possibly_affected_instances = effect.possibly_affected;
         update.pending_instances = effect.pending;
+        update.changed_code = effect.changed_code;
         update.old_given_inputs = match details.old_given_inputs {
             Some(recorded) => Some(recorded),
             None => Some(self.infer_old_given_inputs(&update).await?),

@@ -44,6 +44,9 @@ impl Session {
             force: options.force,
         };
         let target = self.modifiable(&id).await?;
+        if patch.state.is_some() && self.principal.execution.is_none() {
+            self.reject_unapproved_state(&id, patch.state.as_deref()).await?;
+        }
         let has_properties = patch.runtime_properties.is_some() || patch.system_properties.is_some();
         if has_properties && !self.principal.sees_all_secrets(target.tenant()) {
             self.restore_masked(&id, &mut patch).await?;

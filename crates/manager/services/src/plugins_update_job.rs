@@ -201,14 +201,16 @@ impl Services {
         let plan = self.executor.plan_update(request).await?;
         // A plugin's YAML file can declare labels, and the inputs from which a name or a schedule is derived.
         let side_effects = session.side_effects(request, &current, &plan).await?;
+        let effect = conclave_model::UpdateEffect {
+            changed_code: plan.preview.changed_code.clone(),
+            ..conclave_model::UpdateEffect::default()
+        };
+        let review = conclave_store::UpdateReview {
+            effect: Some(effect),
+            ..conclave_store::UpdateReview::default()
+        };
         self.executor
-            .update_create(
-                &target,
-                request,
-                plan,
-                side_effects,
-                conclave_store::UpdateReview::default(),
-            )
+            .update_create(&target, request, plan, side_effects, review)
             .await?;
         Ok(())
     }

@@ -65,6 +65,9 @@ impl Session {
         self.store
             .execution_group_cancel(&target, id, &[], ExecutionStatus::Cancelling)
             .await?;
+        if let Some(running) = self.store.unfinished_revert(id).await? {
+            return self.get(running).await;
+        }
         let mut request = ExecutionGroupRequest {
             principal: self.principal.clone(),
             tenant: self.tenant()?.clone(),
@@ -100,6 +103,7 @@ impl Session {
                 .group_add_rejected(new, &request, deployment, reason)
                 .await?;
         }
+        self.store.revert_record(&target, new).await?;
         let new: ExecutionGroup = self.get(ExecutionGroupId(new)).await?;
         self.affected.add_all(Resource::EXECUTIONS, &new.execution_ids);
         Ok(new)

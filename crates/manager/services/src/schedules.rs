@@ -117,11 +117,14 @@ impl Session {
         }
         if self.authorize(Permission::Administrators).is_ok() {
             // The editor could otherwise approve a request that only carries the creator's name.
-            let has_other_request = new.workflow != stored.spec.workflow || new.parameters != stored.spec.parameters;
-            if has_other_request && self.store.requires_approval(deployment).await? {
+            if self
+                .store
+                .requires_approval(deployment.tenant(), deployment.id())
+                .await?
+            {
                 return Err(Error::forbidden(format!(
-                    "the deployment requires approvals, so only `{}` can change the workflow or the parameters of the \
-                     schedule `{}`; create a schedule of your own",
+                    "the deployment requires approvals, so only `{}` can change the schedule `{}`; you can disable or \
+                     delete it",
                     stored.owner.user, stored.id
                 )));
             }

@@ -37,7 +37,7 @@ impl Session {
         let planned = self.plan_update(deployment, request).await?;
         let own_change = planned.plan.fingerprint.change_since(&fingerprint);
         let has_other_effect = !has_same_effect(&effect, &planned.preview);
-        let change_below = has_other_effect.then_some("the update would affect other instances of components");
+        let change_below = has_other_effect.then_some("the update would change its components in another way");
         if let Some(change) = own_change.or(change_below) {
             return Err(Error::conflict(format!(
                 "preview {id} is outdated, because {change}. Create a new preview"
@@ -49,6 +49,7 @@ impl Session {
 }
 
 fn has_same_effect(shown: &UpdateEffect, current: &UpdateEffect) -> bool {
-    comparable_effect(&shown.affected) == comparable_effect(&current.affected)
+    shown.changed_code == current.changed_code
+        && comparable_effect(&shown.affected) == comparable_effect(&current.affected)
         && comparable_effect(&shown.possibly_affected) == comparable_effect(&current.possibly_affected)
 }

@@ -2,7 +2,9 @@
 ALTER TABLE execution_groups
     ADD COLUMN max_failures integer,
     -- The concurrency from before such a pause. It has no meaning unless the concurrency is 0.
-    ADD COLUMN paused_concurrency integer;
+    ADD COLUMN paused_concurrency integer,
+    -- The group that undoes this one's updates. It may have been deleted.
+    ADD COLUMN reverted_by uuid;
 
 -- A user has let the group continue despite this execution's failure.
 ALTER TABLE execution_admissions ADD COLUMN is_failure_accepted boolean NOT NULL DEFAULT false;

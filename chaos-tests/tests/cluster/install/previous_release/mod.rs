@@ -138,6 +138,10 @@ async fn a_held_upgrade_is_rolled_back_and_repeated_under_running_work() {
     test.api(1)
         .assert_rejected("POST /tokens", limited_token.clone(), &["finalized"])
         .await;
+    let approvals = json!({"labels": [{"csys-requires-approval": "true"}]});
+    test.api(1)
+        .assert_rejected("PUT /deployment-groups/approved", approvals.clone(), &["finalized"])
+        .await;
 
     Release::Previous.install(dir);
     restart_under_work(&test, "rollback").await;
@@ -160,6 +164,7 @@ async fn a_held_upgrade_is_rolled_back_and_repeated_under_running_work() {
     let finalized = run(&test, &["cluster", "upgrade", "finalize"]);
     assert_eq!(finalized["cluster_version"], CLUSTER_VERSION);
     api.send("POST /tokens", limited_token).await;
+    api.send("PUT /deployment-groups/approved", approvals).await;
     after.assert_unchanged(&test, Release::Current).await;
     after.continue_work(&test, &receiver).await;
     after.delete_deployments(&test).await;

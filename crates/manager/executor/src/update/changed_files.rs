@@ -49,6 +49,11 @@ impl ChangedFiles {
         &self.new_digests
     }
 
+    /// Returns the files of the new blueprint that the old one lacks or has with other contents.
+    pub(super) fn new_or_changed(&self) -> Vec<&String> {
+        Vec::from_iter(self.new_digests.keys().filter(|path| self.paths.contains(*path)))
+    }
+
     /// Returns the changed paths that each node names. `plan` is the deployment's new plan.
     pub(super) fn by_node(&self, plan: &Plan) -> BTreeMap<String, BTreeSet<String>> {
         let mut by_node = BTreeMap::new();

@@ -1,5 +1,6 @@
 //! Deployment updates. They are planned when they are requested, and applied as effects of the update workflow.
 
+mod changed_code;
 mod changed_files;
 mod changed_inputs;
 mod components;

@@ -169,7 +169,8 @@ pub(super) fn build_update_plan(
     let forecast = program.forecast(&topology, &effects)?;
     steps.extend(file_steps(&effects.difference, &forecast));
     let pending = describe_pending(&pending, |id| topology.node_of(id));
-    let preview = preview_update(&plan, rows, forecast, pending);
+    let changed_code = super::changed_code::describe(&rows.nodes, &nodes, files);
+    let preview = preview_update(&plan, rows, forecast, pending, changed_code);
     Ok(UpdatePlan {
         fingerprint: Fingerprint::new(rows, old_given_inputs, stored_plan, files, &preview)?,
         preview,

@@ -24,6 +24,8 @@ pub struct Preview {
     /// What the user has skipped, and a later update will do.
     pub pending: Vec<AffectedInstances>,
     pub components: Vec<PlannedComponent>,
+    /// One sentence for each changed file and plugin.
+    pub changed_code: Vec<String>,
     /// The deployment that each shared resource of the new plan names, by node, unless a function computes it later.
     pub shared_deployments: BTreeMap<String, String>,
 }
@@ -42,6 +44,7 @@ pub(super) fn preview_update(
     rows: &DeploymentRows,
     mut forecast: Forecast,
     pending: Vec<Change>,
+    changed_code: Vec<String>,
 ) -> Preview {
     let new_nodes: HashSet<&str> = plan.nodes.iter().map(|node| &*node.name).collect();
     let old_instances: HashSet<&str> = rows.instances.iter().map(|row| &*row.id).collect();
@@ -58,6 +61,7 @@ pub(super) fn preview_update(
     Preview {
         possibly_affected: grouped(forecast.possible),
         pending: grouped(pending),
+        changed_code,
         shared_deployments: shared_deployments(plan),
         components: planned_components(plan, Some(rows), &affected, &forecast.child_workflows),
         affected,

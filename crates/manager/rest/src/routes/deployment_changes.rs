@@ -104,6 +104,7 @@ async fn update(session: &Session, id: UpdateId, options: GetOptions) -> Result<
         "affected_instances",
         "possibly_affected_instances",
         "pending_instances",
+        "changed_code",
     ];
     let json = if include.omits(&omitted_by_lists) {
         object::stored_fields::<DeploymentUpdate>(session, id, &include).await?

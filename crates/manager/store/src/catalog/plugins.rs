@@ -234,8 +234,9 @@ impl Store {
         let lock = format!("SELECT {COLUMNS} FROM plugins WHERE tenant_name = $1 AND id::text = $2 FOR UPDATE");
         let row = transaction.read_opt(&lock, &[&target.tenant(), &target.key()]).await?;
         let plugin = plugin(&row.ok_or_else(|| target.not_found())?);
-        if !force {
-            reject_if_used(&transaction, &plugin, &target.reader().user).await?;
+        match force {
+            true => reject_if_used_with_approvals(&transaction, &plugin).await?,
+            false => reject_if_used(&transaction, &plugin, &target.reader().user).await?,
         }
         transaction
             .write("DELETE FROM plugins WHERE id = $1", &[&plugin.id])
@@ -397,20 +398,52 @@ async fn blueprints_using(
 /// Describes how many deployments of each tenant use this plugin's package and version. A tenant that has another
 /// upload of that version does not need this one.
 async fn deployments_using(transaction: &Transaction<'_>, plugin: &PluginRow) -> Result<Vec<String>, StoreError> {
-    let sql = "SELECT count(*) || ' in tenant ' || d.tenant_name FROM deployments d
+    let found = query_users(
+        transaction,
+        plugin,
+        "count(*) || ' in tenant ' || d.tenant_name",
+        "d.tenant_name",
+    )
+    .await?;
+    Ok(found.iter().map(|row| row.get(0)).collect())
+}
+
+/// Rejects even a forced deletion, because another upload of the same version would replace code that was approved.
+async fn reject_if_used_with_approvals(transaction: &Transaction<'_>, plugin: &PluginRow) -> Result<(), StoreError> {
+    for deployment in query_users(transaction, plugin, "d.row_id", "d.row_id").await? {
+        if crate::executions::approvals::needs_approval(transaction, deployment.get(0), &[]).await? {
+            return Err(StoreError::Forbidden(format!(
+                "cannot delete plugin {}, because a deployment uses it whose changes require the approval of a second \
+                 user. Upload a new version, and update the deployment's plugins",
+                plugin.id
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Selects a column for each group of the deployments `d` that use a plugin.
+async fn query_users(
+    transaction: &Transaction<'_>,
+    plugin: &PluginRow,
+    column: &str,
+    group_by: &str,
+) -> Result<Vec<tokio_postgres::Row>, StoreError> {
+    let sql = format!(
+        "SELECT {column} FROM deployments d
         WHERE (d.tenant_name = $1 OR $2 AND NOT EXISTS (SELECT FROM plugins own
             WHERE own.tenant_name = d.tenant_name AND own.package_name = $4 AND own.package_version = $5))
             AND EXISTS (SELECT FROM nodes n
                 WHERE n.deployment_row_id = d.row_id AND (n.plugins @> $3 OR n.plugins_to_install @> $3))
-        GROUP BY d.tenant_name ORDER BY d.tenant_name";
+        GROUP BY {group_by} ORDER BY {group_by}"
+    );
     let package = &plugin.package;
     let entry = plan_entry(package);
     let is_global = plugin.visibility.is_global();
-    let found = transaction
+    transaction
         .read(
-            sql,
+            &sql,
             &[&plugin.tenant, &is_global, &entry, &package.name, &package.version],
         )
-        .await?;
-    Ok(found.iter().map(|row| row.get(0)).collect())
+        .await
 }

@@ -123,7 +123,7 @@ impl Store {
             transaction.write(all, &[&group]).await?;
             add_members(&transaction, reader, group, members).await?;
         }
-        label_members(&transaction, reader, group).await?;
+        label_members(&transaction, reader, group, &[]).await?;
         transaction.commit().await
     }
 
@@ -145,7 +145,7 @@ impl Store {
         let removed = member_rows(&transaction, reader, removed).await?;
         let remove = "DELETE FROM deployment_group_members WHERE group_row_id = $1 AND deployment_row_id = ANY($2)";
         transaction.write(remove, &[&group, &removed]).await?;
-        label_members(&transaction, reader, group).await?;
+        label_members(&transaction, reader, group, &[]).await?;
         transaction.commit().await
     }
 
@@ -279,7 +279,7 @@ pub(crate) async fn join_default_group(
     };
     let group = lock_group(transaction, &reader, id).await?;
     insert_members(transaction, group, &[deployment]).await?;
-    label_members(transaction, &reader, group).await
+    label_members(transaction, &reader, group, &[new.id.as_str()]).await
 }
 
 async fn add_members(
@@ -341,8 +341,13 @@ async fn relabel(
         .map(drop)
 }
 
-/// Adds a group's labels to those of its visible deployments that lack them.
-async fn label_members(transaction: &Transaction<'_>, reader: &TenantUser, group: i64) -> Result<(), StoreError> {
+/// Adds a group's labels to those of its visible deployments that lack them. This request has `created` some of them.
+async fn label_members(
+    transaction: &Transaction<'_>,
+    reader: &TenantUser,
+    group: i64,
+    created: &[&str],
+) -> Result<(), StoreError> {
     let tenant = &reader.tenant;
     let is_visible = row_visible_condition("d", "$2", "$3");
     let find = format!(
@@ -351,6 +356,9 @@ async fn label_members(transaction: &Transaction<'_>, reader: &TenantUser, group
     let row = transaction.read_one(&find, &[&group, tenant, &reader.user]).await?;
     let labels: Value = row.get(0);
     let members: Vec<String> = row.get(1);
+    // A new deployment has no past that a second user would have to protect.
+    let existing = Vec::from_iter(members.iter().filter(|id| !created.contains(&id.as_str())).cloned());
+    crate::executions::approvals::reject_unapproved_labels(transaction, tenant, &existing, &labels, &[]).await?;
     lock_new_parents(transaction, tenant, &labels, &members).await?;
     let add_sql = "UPDATE deployments d SET labels = d.labels || lacking.labels
         FROM (SELECT m.row_id, jsonb_agg(l) AS labels FROM deployments m, jsonb_array_elements($3) l

@@ -31,6 +31,7 @@ use crate::deployments::dependents::Interruption;
 use crate::deployments::deployment_groups::join_default_group;
 use crate::deployments::given_values::{GivenValues, insert_given_values, record_change};
 use crate::executions::admission::requesters;
+use crate::executions::approvals::{reject_unapproved, reject_unapproved_labels};
 use crate::executions::events::insert_system_execution;
 use crate::executions::execution_ownership::{ClaimedExecution, fence};
 use crate::executions::execution_states::ENDED;
@@ -207,6 +208,8 @@ impl Store {
             transaction.write(lock, &[&target.tenant(), &target.id()]).await?;
             let labels = serde_json::json!(labels);
             let child = [target.id().to_string()];
+            let requesters = requesters(&transaction, target).await?;
+            reject_unapproved_labels(&transaction, target.tenant(), &child, &labels, &requesters).await?;
             lock_new_parents(&transaction, target.tenant(), &labels, &child).await?;
             reject_parent_cycle(&transaction, target.tenant(), &labels, &child).await?;
         }
@@ -314,7 +317,7 @@ impl Store {
         let alive: Option<String> = transaction.read_one(live, &[&row_id]).await?.get(0);
         if let Some(alive) = alive {
             let action = "delete a deployment that is not uninstalled";
-            crate::executions::approvals::reject_unapproved(&transaction, target, action).await?;
+            reject_unapproved(&transaction, target, action).await?;
             if !force {
                 return Err(StoreError::Conflict(format!(
                     "deployment {id} has live nodes: {alive}; uninstall it first, or use force"

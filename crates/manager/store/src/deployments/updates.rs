@@ -84,7 +84,7 @@ pub struct UpdateDetails {
     /// Version 0.6 does not store these inputs.
     pub old_given_inputs: Option<Value>,
     pub new_display_name: Option<String>,
-    /// It is empty for an update of plugins, and for one of version 0.6.
+    /// It is empty for an update of version 0.6.
     pub effect: UpdateEffect,
 }
 

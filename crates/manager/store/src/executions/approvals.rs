@@ -1,8 +1,8 @@
 //! Approvals by a second user (docs/applications/approvals.md). This module alone decides whose approval is missing.
 
-use conclave_model::{Approval, DeploymentId, END_APPROVALS_WORKFLOW, Username};
-use conclave_types::{APPROVAL_LABEL, ExecutionId, ExecutionStatus};
-use serde_json::json;
+use conclave_model::{Approval, DeploymentId, END_APPROVALS_WORKFLOW, TenantName, Username};
+use conclave_types::{ALLOW_REINSTALL_LABEL, APPROVAL_LABEL, ExecutionId, ExecutionStatus, UPDATE_BATCH_LABEL};
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::connection::{Transaction, decode};
@@ -53,7 +53,7 @@ impl Decision {
 /// Returns whether a change of a deployment needs an approval of its own. A label covers the deployment's components.
 /// An approved requester stands for the labels of its deployment and of those that contain it, but never for a label
 /// further down: its approver may not have seen that deployment.
-pub(super) async fn needs_approval(
+pub(crate) async fn needs_approval(
     transaction: &Transaction<'_>,
     deployment_row: i64,
     requesters: &[Uuid],
@@ -90,6 +90,34 @@ pub(crate) async fn reject_unapproved(
         return Err(StoreError::Forbidden(format!(
             "cannot {action}, because changes of deployment {id} require the approval of a second user"
         )));
+    }
+    Ok(())
+}
+
+/// Rejects labels that would change what an approved execution or a policy does, if one of these deployments requires
+/// approvals and lacks them. An approved update can still set them.
+pub(crate) async fn reject_unapproved_labels(
+    transaction: &Transaction<'_>,
+    tenant: &TenantName,
+    deployments: &[String],
+    labels: &Value,
+    requesters: &[Uuid],
+) -> Result<(), StoreError> {
+    let gaining = "SELECT d.row_id, d.id, label ->> 'key' FROM jsonb_array_elements($3) label, deployments d
+        WHERE label ->> 'key' = ANY($4) AND d.tenant_name = $1 AND d.id = ANY($2)
+            AND NOT d.labels @> jsonb_build_array(jsonb_build_object('key', label -> 'key', 'value', label -> 'value'))";
+    let keys = [ALLOW_REINSTALL_LABEL, UPDATE_BATCH_LABEL].as_slice();
+    for row in transaction
+        .read(gaining, &[tenant, &deployments, labels, &keys])
+        .await?
+    {
+        if needs_approval(transaction, row.get(0), requesters).await? {
+            let (id, key): (&str, &str) = (row.get(1), row.get(2));
+            return Err(StoreError::Forbidden(format!(
+                "cannot add the label {key}, because changes of deployment {id} require the approval of a second \
+                 user. Declare the label in the blueprint, and update the deployment"
+            )));
+        }
     }
     Ok(())
 }
@@ -156,14 +184,30 @@ pub(super) async fn request_approval(transaction: &Transaction<'_>, candidate: &
     insert_workflow_event(transaction, id, "workflow_queued", message).await
 }
 
-/// Prepares the resume of an execution. An approval holds for one start, so that a cancellation revokes it.
-pub(super) async fn reset_for_resume(transaction: &Transaction<'_>, id: ExecutionId) -> Result<(), StoreError> {
-    let reset = "UPDATE execution_admissions SET is_failure_accepted = false,
-            decided_by = NULL, decided_at = NULL, decision_comment = NULL,
-            approval = CASE WHEN approval IN ('waiting', 'approved', 'rejected') THEN 'if_labelled' ELSE approval END
-        WHERE execution_id = $1";
-    transaction.write(reset, &[&id.0]).await.map(drop)
+/// Prepares the resume of an execution. An approval holds for one start, so that a cancellation revokes it. The user
+/// who resumes becomes the requester, and so cannot revive another user's request in order to approve it.
+pub(super) async fn reset_for_resume(
+    transaction: &Transaction<'_>,
+    id: ExecutionId,
+    by: &dyn Authority,
+) -> Result<(), StoreError> {
+    let reset = "INSERT INTO execution_admissions AS a (execution_id, respects_dependents, requesters, resumed_by)
+        VALUES ($1, false, '{}', $2) ON CONFLICT (execution_id) DO UPDATE SET resumed_by = $2,
+            is_failure_accepted = false, decided_by = NULL, decided_at = NULL, decision_comment = NULL,
+            approval = CASE WHEN a.approval IN ('never', 'waived') THEN a.approval END";
+    transaction
+        .write(reset, &[&id.0, &by.requesting_user()])
+        .await
+        .map(drop)
 }
+
+/// SQL for the ID of the user who has requested the execution `e` with the admission `a`. The operations of a resumed
+/// execution act as its creator, but on behalf of the user who has resumed it.
+const REQUESTER: &str = "coalesce((SELECT resumed_by FROM execution_admissions parent
+        JOIN executions x ON x.id = parent.execution_id AND x.ended_at IS NULL
+        WHERE parent.execution_id = ANY(a.requesters) AND resumed_by IS NOT NULL
+            AND coalesce(a.resumed_by, e.created_by) = x.created_by
+        ORDER BY array_position(a.requesters, parent.execution_id) DESC LIMIT 1), a.resumed_by, e.created_by)";
 
 /// An execution that has asked for an approval.
 struct Request {
@@ -177,12 +221,13 @@ struct Request {
 
 impl Store {
     /// Returns whether the updates and deleting workflows of a deployment wait for an approval.
-    pub async fn requires_approval(&self, target: &WritableResource<DeploymentId>) -> Result<bool, StoreError> {
+    pub async fn requires_approval(&self, tenant: &TenantName, id: &DeploymentId) -> Result<bool, StoreError> {
         let mut client = self.client().await?;
         let transaction = client.read_transaction().await?;
         let find = "SELECT row_id FROM deployments WHERE tenant_name = $1 AND id = $2";
-        let row = transaction.read_opt(find, &[target.tenant(), target.id()]).await?;
-        needs_approval(&transaction, row.ok_or_else(|| target.not_found())?.get(0), &[]).await
+        let row = transaction.read_opt(find, &[tenant, id]).await?;
+        let row = row.ok_or_else(|| StoreError::not_found("Deployment", id))?;
+        needs_approval(&transaction, row.get(0), &[]).await
     }
 
     /// Returns an execution's request for approval, without the preview.
@@ -196,7 +241,7 @@ impl Store {
                 'decided_at', api_time(a.decided_at), 'comment', a.decision_comment,
                 'state', CASE WHEN a.approval = 'waiting' AND e.status IN {ENDED} THEN 'withdrawn' ELSE a.approval END,
                 'update_id', (SELECT id FROM deployment_updates WHERE execution_id = e.id))
-            FROM executions e JOIN execution_admissions a ON a.execution_id = e.id JOIN users u ON u.id = e.created_by
+            FROM executions e JOIN execution_admissions a ON a.execution_id = e.id JOIN users u ON u.id = {REQUESTER}
                 JOIN deployments d ON d.row_id = e.deployment_row_id
             WHERE e.id = $1 AND a.approval IN ('waiting', 'approved', 'rejected')"
         );
@@ -285,7 +330,7 @@ async fn read_request(
             coalesce(requester.limit_owner_id, requester.id) = coalesce(decider.limit_owner_id, decider.id) AS is_own,
             e.status IN {ENDED} AS has_ended
         FROM executions e JOIN execution_admissions a ON a.execution_id = e.id
-            JOIN users requester ON requester.id = e.created_by JOIN users decider ON decider.id = $2
+            JOIN users requester ON requester.id = {REQUESTER} JOIN users decider ON decider.id = $2
         WHERE e.id = $1 AND a.approval IN ('waiting', 'approved', 'rejected') {lock}"
     );
     let row = transaction.read_opt(&sql, &[&target.id().0, &target.user_id()]).await?;

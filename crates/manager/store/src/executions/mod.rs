@@ -192,7 +192,8 @@ impl Store {
             return Ok(false);
         }
         replace_requesters(&transaction, id, by).await?;
-        reset_for_resume(&transaction, id).await?;
+        reset_for_resume(&transaction, id, by).await?;
+        rollouts::reject_resume_if_reverted(&transaction, id).await?;
         let status = admit_resume(&transaction, id).await?;
         // The user has forced the execution past the obstacles of that time, and not past those that have come since.
         let sql = "UPDATE executions SET status = $3, ended_at = NULL, error = NULL, resume = true, token_hash = $2,

@@ -85,6 +85,22 @@ pub(super) async fn end_pause(transaction: &Transaction<'_>, group: Uuid) -> Res
     transaction.write(&sql, &[&group]).await.map(drop)
 }
 
+/// Rejects the resume of an update whose release a user has taken back.
+pub(super) async fn reject_resume_if_reverted(
+    transaction: &Transaction<'_>,
+    id: ExecutionId,
+) -> Result<(), StoreError> {
+    let sql = "SELECT g.id FROM executions e JOIN execution_groups g ON g.id = e.execution_group_id
+        WHERE e.id = $1 AND g.reverted_by IS NOT NULL";
+    let Some(row) = transaction.read_opt(sql, &[&id.0]).await? else {
+        return Ok(());
+    };
+    let group: Uuid = row.get(0);
+    Err(StoreError::Conflict(format!(
+        "execution group {group} has been reverted, so it cannot be resumed; start a new update"
+    )))
+}
+
 /// A successful update of a group.
 #[derive(Debug, Clone, serde::Deserialize)]
 pub struct FinishedUpdate {
@@ -103,6 +119,22 @@ impl Store {
         let transaction = client.transaction().await?;
         lock_in_order(&transaction, tenant.name(), ids).await?;
         transaction.commit().await
+    }
+
+    /// Returns the group that is reverting this one, if it has not ended.
+    pub async fn unfinished_revert(&self, id: ExecutionGroupId) -> Result<Option<ExecutionGroupId>, StoreError> {
+        let sql = format!(
+            "SELECT g.reverted_by FROM execution_groups g WHERE g.id = $1
+                AND EXISTS (SELECT FROM executions WHERE execution_group_id = g.reverted_by AND status NOT IN {ENDED})"
+        );
+        let row = self.client().await?.read_opt(&sql, &[&id.0]).await?;
+        Ok(row.map(|row| ExecutionGroupId(row.get(0))))
+    }
+
+    pub async fn revert_record(&self, group: &WritableResource<ExecutionGroupId>, by: Uuid) -> Result<(), StoreError> {
+        let sql = "UPDATE execution_groups SET reverted_by = $2 WHERE id = $1";
+        let client = self.writer(group).await?;
+        client.write(sql, &[&group.id().0, &by]).await.map(drop)
     }
 
     /// Returns the successful updates of a group, the last one first.

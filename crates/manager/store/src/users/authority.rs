@@ -23,6 +23,11 @@ pub trait Authority: sealed::Sealed + Sync {
     fn requesting_execution(&self) -> Option<ExecutionId> {
         None
     }
+
+    /// Returns the row ID of the user who has sent the request for a resource.
+    fn requesting_user(&self) -> Option<i32> {
+        None
+    }
 }
 
 macro_rules! authorities {
@@ -46,6 +51,10 @@ impl<Id: ObjectId> sealed::Sealed for WritableResource<Id> {}
 impl<Id: ObjectId> Authority for WritableResource<Id> {
     fn requesting_execution(&self) -> Option<ExecutionId> {
         self.tenant.requesting_execution
+    }
+
+    fn requesting_user(&self) -> Option<i32> {
+        Some(self.tenant.user_id)
     }
 }
 

@@ -138,6 +138,7 @@ fn installation(id: &str, creator: i32) -> NewExecution {
         allow_custom_parameters: false,
         force: false,
         ignore_dependents: false,
+        approval: conclave_store::ApprovalRule::Never,
         queue: false,
         scheduled_for: None,
         group: None,

@@ -50,6 +50,7 @@ fn execution(deployment: &str) -> NewExecution {
         allow_custom_parameters: false,
         force: false,
         ignore_dependents: false,
+        approval: conclave_store::ApprovalRule::Never,
         queue: true,
         scheduled_for: None,
         group: None,

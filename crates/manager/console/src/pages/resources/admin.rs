@@ -36,7 +36,10 @@ static BULK_RUNS: ResourceType<ExecutionGroup> = ResourceType {
             html! { a href={(visitor.page_url("/executions?group=")) (group.id)} { (group.workflow_id) } }
         }),
         ("Status", |group, _| {
-            let (icon, caption) = plain_execution_status(group.status);
+            let (icon, caption) = match group.paused_concurrency {
+                Some(_) => (StatusIcon::Warning, "Paused after a failure"),
+                None => plain_execution_status(group.status),
+            };
             icon.with_label(caption)
         }),
         (

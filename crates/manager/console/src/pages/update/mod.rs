@@ -101,6 +101,10 @@ impl Preview {
             ))
             (self.side_effects.html())
             (render_changes(self, deployment))
+            @if !update.changed_code.is_empty() { section aria-labelledby="changed-code" {
+                h2 #changed-code { "Changed code" }
+                ul { @for change in &update.changed_code { li { (change) } } }
+            } }
             (self.file_changes)
         }
     }

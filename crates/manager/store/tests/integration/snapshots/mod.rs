@@ -55,6 +55,7 @@ async fn execution(store: &Store) -> ExecutionId {
         allow_custom_parameters: false,
         force: false,
         ignore_dependents: false,
+        approval: conclave_store::ApprovalRule::Never,
         queue: false,
         scheduled_for: None,
         group: None,

@@ -66,7 +66,6 @@ pub(super) async fn put(node: &NodeArgs, name: &str, value: Option<&str>) -> Res
 
 /// Validates a value with the local `postgres` binary before it is committed. An invalid value would prevent every
 /// server from starting.
-#[expect(clippy::disallowed_methods, reason = "the directory is temporary")]
 fn validate_with_postgres(config: &NodeConfig, name: &str, value: &str) -> Result<()> {
     let bin = conclave_postgres::programs_dir(&config.data_dir, config.postgres_bin_dir.as_deref())?;
     let dir = tempfile::tempdir_in(&config.data_dir).context("create a directory in data_dir")?;
