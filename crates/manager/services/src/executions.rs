@@ -191,7 +191,7 @@ impl Session {
             allow_custom_parameters: false,
             force: request.force,
             concurrency: request.concurrency.unwrap_or(DEFAULT_CONCURRENCY),
-            max_failures: request.max_failures.or(default_max_failures),
+            max_failures: valid_max_failures(request.max_failures)?.or(default_max_failures),
         };
         self.record_secrets_sent_to_group(&request).await?;
         for deployment in self.executor.group_deployments(&request).await? {
@@ -250,12 +250,21 @@ impl Session {
         let target = self.modifiable_group(id).await?;
         let change = ExecutionGroupChange {
             concurrency: request.concurrency,
-            max_failures: request.max_failures,
+            max_failures: valid_max_failures(request.max_failures)?,
             success_group: request.success_group_id.map(Into::into),
             failure_group: request.failure_group_id.map(Into::into),
         };
         self.store.execution_group_change(&target, &change).await?;
         self.get(id).await
+    }
+}
+
+fn valid_max_failures(limit: Option<i32>) -> Result<Option<i32>> {
+    match limit {
+        Some(..=0) => Err(Error::bad_request(
+            "max_failures must be at least 1, which pauses the group at its first failure",
+        )),
+        limit => Ok(limit),
     }
 }
 
