@@ -83,7 +83,7 @@ impl Session {
             return Ok(None);
         }
         self.store.blueprint_validation_record(&new).await?;
-        self.store.events_insert(&log).await?;
+        self.store.upload_log_insert(&new.tenant, &log).await?;
         let execution: Execution = self
             .store
             .get(&TenantScope::All, &new.upload_execution.to_string())
@@ -128,7 +128,7 @@ impl Session {
         }) = unpacked
         else {
             self.store.blueprint_create(&new).await?;
-            self.store.events_insert(&log).await?;
+            self.store.upload_log_insert(&new.tenant, &log).await?;
             return Ok((self.read(id).await?, has_findings));
         };
         let archive_dir = work_dir.path().join("archive");
@@ -147,7 +147,7 @@ impl Session {
         let create = async move {
             store.plugins_lock(&new.tenant, &plugins).await?;
             store.blueprint_create(&new).await?;
-            store.events_insert(&log).await?;
+            store.upload_log_insert(&new.tenant, &log).await?;
             if let Some(digest) = digest {
                 store.blueprint_digest_set(&new.tenant, &new.id, &digest).await?;
             }

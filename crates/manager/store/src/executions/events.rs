@@ -183,6 +183,21 @@ impl Store {
         client.write(&insert_statement(SKIP_DUPLICATES), &parameters).await
     }
 
+    /// Stores the findings of a blueprint's upload as records of the upload's execution.
+    pub async fn upload_log_insert(
+        &self,
+        uploader: &crate::WritableTenant,
+        records: &[Masked<EventRecord>],
+    ) -> Result<(), StoreError> {
+        if records.is_empty() {
+            return Ok(());
+        }
+        let mut client = self.writer(uploader).await?;
+        let transaction = client.transaction().await?;
+        insert_events(&transaction, records).await?;
+        transaction.commit().await
+    }
+
     /// Deletes one batch of the records of executions that ended more than `days` days ago. Returns the number of
     /// records deleted. With 0 days, it keeps all records.
     pub async fn events_expire(&self, days: u16) -> Result<u64, StoreError> {

@@ -232,8 +232,8 @@ async fn group_concurrency_limit_holds_under_concurrent_changes() {
         .resource_get::<serde_json::Value>(Resource::DEPLOYMENT_GROUPS, &TenantScope::All, "good")
         .await
         .unwrap();
-    // A group starts its executions in the alphabetical order of their deployments.
-    assert_eq!(good["deployment_ids"], json!(["d0", "d1", "d10"]));
+    // A group starts its executions in the given order.
+    assert_eq!(good["deployment_ids"], json!(["d0", "d1", "d2"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

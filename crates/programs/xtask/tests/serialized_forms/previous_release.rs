@@ -10,6 +10,8 @@ use crate::comparison::incompatibilities;
 /// The changes that the comparison rejects, although neither release has to read the other's form. Each needs a comment
 /// that says why. Recording a release empties the list.
 const REVIEWED_CHANGES: &[&str] = &[
+    // A job runs in a child process of the same program.
+    "archive::UnpackJob.symlinks",
     // These are the values of the console's forms, which one node both parses and uses.
     "console::GroupValues",
     "console::ScheduleValues.parameters",
