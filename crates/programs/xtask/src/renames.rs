@@ -3,7 +3,7 @@
 use std::path::Path;
 
 /// The files that may rename, each with the reason why it publishes nothing that is unsynced.
-const EXCEPTIONS: [(&str, &str); 16] = [
+const EXCEPTIONS: [(&str, &str); 17] = [
     ("base/runtime/src/durable.rs", "it is the routine"),
     (
         "cluster/wal/src/disk.rs",
@@ -35,6 +35,7 @@ const EXCEPTIONS: [(&str, &str); 16] = [
     ("operations/src/directories.rs", "it moves a directory to the trash"),
     ("operations/src/scripts/supervisor.rs", "it rotates a log"),
     ("agent/src/log_file.rs", "it rotates a log"),
+    ("archive/src/links.rs", "it arranges a temporary directory"),
     ("plugins/src/upload.rs", "it arranges a temporary directory"),
     ("services/src/blueprint_upload.rs", "it arranges a temporary directory"),
     ("snapshots/src/cloudify/files.rs", "it arranges a temporary directory"),

@@ -235,6 +235,8 @@ fn harmless_body(route: &Route) -> Option<Value> {
         return None;
     }
     Some(match (method, path) {
+        // These executions have asked for no approval, so every caller gets 404.
+        (_, "/executions/{id}/approval" | "/executions/{id}/approve" | "/executions/{id}/reject") => return None,
         ("GET" | "DELETE", _) => json!({}),
         // This is the only change that is allowed on another user's schedule.
         ("PATCH", "/execution-schedules/{id}") => json!({"enabled": false}),
@@ -261,6 +263,8 @@ fn harmless_body(route: &Route) -> Option<Value> {
         ("POST" | "PUT", "/deployment-updates/{id}/update/initiate") => json!({"preview": true}),
         ("POST", "/plugins-updates/{id}/update/initiate") => json!({"plugin_names": ["nothing"]}),
         ("POST", "/deployments/{id}/policies") => json!({"action": "resume"}),
+        // The preview has no changes, and the group is not an update.
+        ("POST", "/deployment-updates/{id}/apply" | "/execution-groups/{id}/revert") => json!({}),
         ("POST", "/sites/{name}" | "/deployments/{id}/set-site") => json!({}),
         ("POST", _) if path.ends_with("/update/finalize") => json!({}),
         ("POST", "/executions/{id}" | "/execution-groups/{id}") => json!({"action": "cancel"}),

@@ -20,8 +20,8 @@ struct ProfileFile {
     rest_protocol: String,
     rest_certificate: Option<String>,
     manager_username: Option<String>,
-    manager_password: Option<String>,
-    manager_token: Option<String>,
+    manager_password: Option<Credential>,
+    manager_token: Option<Credential>,
     manager_tenant: Option<String>,
     #[serde(default)]
     cluster: ClusterNodes,
@@ -86,8 +86,10 @@ impl Profile {
         let url = |host: &String| format!("{}://{}", file.rest_protocol, conclave_net::host_port(host, port));
 
         let username = setting("CLOUDIFY_USERNAME", file.manager_username)?;
-        let password = setting("CLOUDIFY_PASSWORD", file.manager_password)?;
-        let login = match (setting("CLOUDIFY_TOKEN", file.manager_token)?, username.zip(password)) {
+        let exposed = |credential: Option<Credential>| credential.map(|value| value.expose().to_owned());
+        let password = setting("CLOUDIFY_PASSWORD", exposed(file.manager_password))?;
+        let token = setting("CLOUDIFY_TOKEN", exposed(file.manager_token))?;
+        let login = match (token, username.zip(password)) {
             (Some(token), _) => ("authentication-token", token),
             (None, Some((username, password))) => {
                 let encoded = STANDARD.encode(format!("{username}:{password}"));
