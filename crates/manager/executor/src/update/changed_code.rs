@@ -34,7 +34,12 @@ pub(super) fn describe(old_nodes: &[FoldedNode], new_nodes: &[NewNode], files: &
         }
     }
     let paths = files.new_or_changed();
-    changes.extend(paths.iter().take(MAX_NAMED_FILES).map(|path| format!("File {path} changes")));
+    changes.extend(
+        paths
+            .iter()
+            .take(MAX_NAMED_FILES)
+            .map(|path| format!("File {path} changes")),
+    );
     if paths.len() > MAX_NAMED_FILES {
         changes.push(format!("{} more files change", paths.len() - MAX_NAMED_FILES));
     }

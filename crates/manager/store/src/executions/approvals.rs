@@ -105,7 +105,8 @@ pub(crate) async fn reject_unapproved_labels(
 ) -> Result<(), StoreError> {
     let gaining = "SELECT d.row_id, d.id, label ->> 'key' FROM jsonb_array_elements($3) label, deployments d
         WHERE label ->> 'key' = ANY($4) AND d.tenant_name = $1 AND d.id = ANY($2)
-            AND NOT d.labels @> jsonb_build_array(jsonb_build_object('key', label -> 'key', 'value', label -> 'value'))";
+            AND NOT d.labels @> jsonb_build_array(
+                jsonb_build_object('key', label -> 'key', 'value', label -> 'value'))";
     let keys = [ALLOW_REINSTALL_LABEL, UPDATE_BATCH_LABEL].as_slice();
     for row in transaction
         .read(gaining, &[tenant, &deployments, labels, &keys])
