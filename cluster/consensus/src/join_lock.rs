@@ -61,7 +61,7 @@ pub(crate) async fn release(consensus: &Consensus, lock: &JoinLock) {
         value: serde_json::Value::Null,
     };
     if let Err(error) = consensus.propose(command).await {
-        tracing::debug!(%error, "failed to release the join lock; it expires by itself");
+        tracing::debug!(%error, "failed to release the join lock; it will expire");
     }
 }
 

@@ -75,7 +75,7 @@ pub(crate) async fn reject_writes(State(state): State<RestState>, request: Reque
     };
     match served {
         Some(request) => next.run(request).await,
-        // Clients and the console would take 503 for a failover, which passes by itself.
+        // Not 503, because clients and the console treat that status as a temporary failover.
         None => Rejection(Error::illegal_action(reason)).into_response(),
     }
 }
