@@ -14,12 +14,13 @@ EXEMPTIONS = {
         cluster settings list, cluster settings export, backup list, backup check, backup hold list, files status,
         files ls, files cat, files versions, files quarantine list, files quarantine recover, database login list,
         database lost-writes list, database lost-writes dump, database lost-writes extract, snapshot check,
-        blueprint plan, blueprint show, blueprint validate, consul app-token list
+        blueprint plan, blueprint show, blueprint validate, consul app-token list, plugin build
     """,
     "It acts on an agent's host, where the install and heal workflows manage the agent": """
         agent setup, agent run, agent configure, agent daemons create, agent daemons start, agent daemons stop,
         agent daemons restart, agent daemons delete, agent daemons status, agent daemons inspect, agent daemons list
     """,
+    "It builds on the user's machine, and then sends the same request as `cfy plugins upload`": "plugin install",
     "It manages a separate demonstration cluster": "local up, local down",
     "It needs systemd, and changes a cluster as `cluster init`, `join` and `settings set` do": "setup",
 }
