@@ -147,7 +147,7 @@ pub(super) const SAMPLES: &[Sample] = &[
     Sample {
         page: "/webhooks?new=New webhook",
         entries: &[("name", "chat"), ("url", "https://127.0.0.1:1/a"), ("on_success", "true"), ("on_health", "false"),
-            ("workflows", "none"), ("labels", "env=none")],
+            ("on_approval_request", "false"), ("workflows", "none"), ("labels", "env=none")],
         meanwhile: NOTHING,
         stored: ("/webhooks/chat", r#"{"events": ["execution.failed", "execution.succeeded"], "workflows": ["none"]}"#),
     },
