@@ -35,7 +35,9 @@ pub use command::{
 pub use delays::{LockDelay, LockDelays};
 pub use kv::{Kv, KvEntry};
 pub use liveness::Liveness;
-pub use services::{CatalogNode, NodeSpec, Service, ServiceAddress, ServiceEntry, ServiceSpec, Services};
+pub use services::{
+    CatalogNode, ChecksByService, NodeSpec, Service, ServiceAddress, ServiceEntry, ServiceSpec, Services,
+};
 pub use sessions::{Behavior, Session, SessionId, Sessions, Ttl};
 pub use tokens::{ALL_SERVICES, NamedToken, TokenScope};
 pub use value::Value;

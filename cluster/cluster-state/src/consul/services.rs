@@ -4,7 +4,7 @@
 //! other nodes. There is a separate index for each node, each service and each kind of list, so that a change wakes
 //! only the blocking queries that it affects.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -87,20 +87,35 @@ pub struct CatalogNode {
 }
 
 impl CatalogNode {
-    /// Returns the node checks and the checks of one service.
-    pub fn checks_of<'a>(&'a self, service_id: &'a str) -> impl Iterator<Item = &'a Arc<Check>> {
-        let applies = move |check: &&Arc<Check>| check.service_id.as_deref().is_none_or(|id| id == service_id);
-        self.checks.values().filter(applies)
+    /// Groups the checks in one pass. A query does this once for each node, not for each of its instances.
+    pub fn checks_by_service(&self) -> ChecksByService<'_> {
+        let mut groups = HashMap::<_, Vec<_>>::new();
+        for check in self.checks.values() {
+            groups.entry(check.service_id.as_deref()).or_default().push(check);
+        }
+        ChecksByService(groups)
     }
 
     fn affected_service_names(&self, service_id: Option<&str>) -> Vec<Arc<str>> {
-        let affected = self
-            .services
-            .iter()
-            .filter(|(id, _)| service_id.is_none_or(|service| &***id == service));
-        affected
-            .map(|(_, service)| Arc::from(service.spec.name.as_str()))
-            .collect()
+        let name = |service: &Arc<Service>| Arc::from(service.spec.name.as_str());
+        match service_id {
+            Some(id) => self.services.get(id).map(name).into_iter().collect(),
+            None => self.services.values().map(name).collect(),
+        }
+    }
+}
+
+/// The checks of a node by service ID. The node's own checks have none.
+#[derive(Debug)]
+pub struct ChecksByService<'a>(HashMap<Option<&'a str>, Vec<&'a Arc<Check>>>);
+
+impl<'a> ChecksByService<'a> {
+    /// Returns the node checks and the checks of one service, in the order of their IDs.
+    pub fn of(&self, service_id: &'a str) -> Vec<&'a Arc<Check>> {
+        let groups = [None, Some(service_id)].map(|id| self.0.get(&id));
+        let mut checks = Vec::from_iter(groups.into_iter().flatten().flatten().copied());
+        checks.sort_by_key(|check| &check.id);
+        checks
     }
 }
 

@@ -397,7 +397,8 @@ fn registration_is_idempotent_and_keeps_check_results() {
     assert_eq!(before, log.state);
     log.apply(registration(81, &["one"], true)).unwrap();
     let node = log.state.services().node(NODE).unwrap();
-    let checks: Vec<_> = node.checks_of("web1").map(|check| (&*check.id, check.status)).collect();
+    let checks = node.checks_by_service().of("web1");
+    let checks: Vec<_> = checks.iter().map(|check| (&*check.id, check.status)).collect();
     assert_eq!(
         checks,
         [("one", CheckStatus::Passing), (SERF_HEALTH, CheckStatus::Passing)]
@@ -545,13 +546,7 @@ fn queries(state: &ConsulState) -> BTreeMap<String, (String, u64)> {
     for name in ["s0", "s1", CONSUL_SERVICE] {
         let result: Vec<_> = services
             .instances(name)
-            .map(|(node, service)| {
-                format!(
-                    "{:?} {service:?} {:?}",
-                    node.spec,
-                    node.checks_of("s").collect::<Vec<_>>()
-                )
-            })
+            .map(|(node, service)| format!("{:?} {service:?} {:?}", node.spec, node.checks_by_service().of("s")))
             .collect();
         add(
             format!("service {name}"),

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use super::catalog::reject_filter;
 use super::error::ApiError;
 use super::fields::{Fields, object};
-use super::health::worst_status;
+use super::health::with_checks;
 use super::request::ApiRequest;
 use super::response::ApiResponse;
 use super::view::View;
@@ -191,18 +191,12 @@ fn health_rows(
     let services = node
         .iter()
         .flat_map(|node| node.services.values().map(move |service| (node, service)));
-    services
-        .filter(|(_, service)| is_selected(service))
-        .map(|(node, service)| {
-            let status = worst_status(node, service);
-            let checks: Vec<_> = node
-                .checks_of(&service.spec.id)
-                .map(|check| rows::check(node, check))
-                .collect();
-            (
-                status,
-                json!({"AggregatedStatus": status.as_str(), "Service": agent_service_row(service), "Checks": checks}),
-            )
+    with_checks(services.filter(|(_, service)| is_selected(service)))
+        .map(|instance| {
+            let status = instance.worst_status();
+            let service = agent_service_row(instance.service);
+            let row = json!({"AggregatedStatus": status.as_str(), "Service": service, "Checks": instance.check_rows()});
+            (status, row)
         })
         .collect()
 }

@@ -57,7 +57,7 @@ impl<'a> View<'a> {
             .filter_map(|node| self.restrict(node))
     }
 
-    /// Returns the instances of a service. The nodes are complete, so only `checks_of` may list their checks.
+    /// Returns the instances of a service. The nodes are complete, so only `with_checks` may list their checks.
     pub(super) fn instances(&self, name: &str) -> impl Iterator<Item = (&Arc<CatalogNode>, &Arc<Service>)> {
         let is_visible = self.caller.has_service(name);
         self.state.services().instances(name).filter(move |_| is_visible)
