@@ -85,6 +85,18 @@ impl RepositoryContents {
     }
 }
 
+/// A WAL segment in the form in which it is stored.
+pub(crate) struct PackedSegment {
+    segment: Segment,
+    /// The original content, to compare with an object that already exists.
+    plain: Bytes,
+    stored: Bytes,
+}
+
+fn segment_object(system_id: &str, segment: Segment) -> String {
+    format!("{system_id}/wal/{}", segment.object_name())
+}
+
 pub(crate) fn history_object(system_id: &str, timeline: u32) -> String {
     format!("{system_id}/wal/{}", history_name(timeline))
 }
@@ -402,11 +414,30 @@ impl BackupRepository {
     /// [`BackupError::Conflict`] if the contents differ, or an error from the object store.
     #[tracing::instrument(name = "upload_wal_segment", skip_all, fields(segment = %segment.name()))]
     pub async fn put_segment(&self, system_id: &str, segment: Segment, content: Bytes) -> Result<(), BackupError> {
-        let name = format!("{system_id}/wal/{}", segment.object_name());
+        let packed = self.pack_segment(system_id, segment, content).await?;
+        self.put_packed_segment(system_id, packed).await
+    }
+
+    /// Compresses and encrypts a segment. This writes nothing, so several segments can be packed at a time.
+    pub(crate) async fn pack_segment(
+        &self,
+        system_id: &str,
+        segment: Segment,
+        content: Bytes,
+    ) -> Result<PackedSegment, BackupError> {
+        let name = segment_object(system_id, segment);
         let plain = content.clone();
         let compressed = run_blocking(move || gzip(&content)).await;
         let compressed = compressed.map_err(BackupError::file("compress", &name))?;
-        if self.put_if_absent(&name, compressed.into()).await? {
+        let stored = self.encrypt(&name, compressed.into()).await?;
+        Ok(PackedSegment { segment, plain, stored })
+    }
+
+    /// Archives a packed segment, like [`Self::put_segment`].
+    pub(crate) async fn put_packed_segment(&self, system_id: &str, packed: PackedSegment) -> Result<(), BackupError> {
+        let PackedSegment { segment, plain, stored } = packed;
+        let name = segment_object(system_id, segment);
+        if self.storage.create(&name, stored).await? {
             return Ok(());
         }
         match self.segment(system_id, segment).await {
@@ -421,7 +452,7 @@ impl BackupRepository {
     /// # Errors
     /// Fails if the segment is missing or damaged.
     pub async fn segment(&self, system_id: &str, segment: Segment) -> Result<Bytes, BackupError> {
-        let name = format!("{system_id}/wal/{}", segment.object_name());
+        let name = segment_object(system_id, segment);
         let stored = self.get_required(&name).await?;
         let plain = run_blocking(move || gunzip(&stored, segment.size.bytes() + 1)).await;
         let damaged = |reason: String| BackupError::Damaged { what: name, reason };

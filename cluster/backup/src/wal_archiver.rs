@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,12 +18,14 @@ use conclave_postgres::{Database, LocalServer};
 use conclave_runtime::job::{Job, Round, RoundResult, Work};
 use conclave_runtime::{Tasks, clock, run_blocking};
 use conclave_status::details::WalArchiveDetails;
+use futures::{FutureExt, StreamExt, stream};
 use tokio::sync::watch;
 use tokio_postgres::Client;
 
 use crate::archive_slot::ArchiveSlot;
 use crate::opening::{self, LocalWal, OpenArchive};
 use crate::plan::{NextSegment, next_segment};
+use crate::repository::{BackupRepository, PackedSegment};
 use crate::session::{connect, flush_position};
 use crate::state::StateArchiver;
 use crate::target_check::CheckedTarget;
@@ -34,6 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The segments in this much WAL share one listing, one check of the claim, one flush of the files and one slot update.
 const BATCH_BYTES: u64 = 16 << 20;
+/// The number of segments that are compressed and encrypted at a time.
+const CONCURRENT_SEGMENTS: usize = 4;
 
 /// Starts the task. `files` archives the cluster state before each segment.
 pub(crate) fn start(
@@ -205,16 +210,21 @@ impl WalArchiver {
         let system_id = progress.archive.system_id.clone();
         repository.claim(&system_id, &(self.options.owner)()).await?;
         self.files.flush(batch_end).await;
-        // Concurrent uploads could leave a gap in the archive after a crash.
-        for next in batch {
+        let pack = |next: NextSegment| {
+            let packed = read_and_pack(repository.clone(), system_id.clone(), dir.clone(), next.segment);
+            packed.map(move |packed| (next, packed))
+        };
+        let mut segments = pin!(stream::iter(batch).map(pack).buffered(CONCURRENT_SEGMENTS));
+        // Concurrent uploads could leave a gap in the archive after a crash, so only the packing is concurrent.
+        while let Some((next, packed)) = segments.next().await {
             if self.database.serving_epoch() != Some(epoch) {
                 return Ok(Round::NotDue);
             }
-            let Some(content) = read_segment(&dir, next.segment).await? else {
+            let Some(packed) = packed? else {
                 self.delay = Duration::ZERO;
                 return Ok(Round::More);
             };
-            repository.put_segment(&system_id, next.segment, content).await?;
+            repository.put_packed_segment(&system_id, packed).await?;
             self.pending_slot_position = Some(next.segment.end());
             self.archived(next.segment, next.lost);
         }
@@ -291,6 +301,19 @@ fn list_segments(dir: &Path, size: SegmentSize) -> Result<BTreeSet<Segment>, Bac
         segments.extend(Segment::parse(&name.to_string_lossy(), size));
     }
     Ok(segments)
+}
+
+/// Returns `None` if the server has recycled the segment's file.
+async fn read_and_pack(
+    repository: BackupRepository,
+    system_id: String,
+    dir: PathBuf,
+    segment: Segment,
+) -> Result<Option<PackedSegment>, BackupError> {
+    match read_segment(&dir, segment).await? {
+        Some(content) => repository.pack_segment(&system_id, segment, content).await.map(Some),
+        None => Ok(None),
+    }
 }
 
 /// Reads a complete segment. Returns `None` if the server has recycled the file in the meantime and may be writing to
