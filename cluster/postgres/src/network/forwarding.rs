@@ -10,11 +10,11 @@ use tokio::sync::{Notify, watch};
 use super::protocol::InDoubtCommit;
 pub(crate) use super::protocol::ProtocolState;
 
-/// Buffer size, the same as Tokio uses for copying.
-const BUFFER_BYTES: usize = 8 << 10;
-/// Buffer size for replication, which is the size of PostgreSQL's largest WAL message. A new primary cannot commit
-/// until it has sent its current segment twice, which is up to 32 MiB.
-const WAL_BUFFER_BYTES: usize = 128 << 10;
+/// The buffer size that a client's connection starts with. Most queries and results fit into it.
+const INITIAL_BUFFER_BYTES: usize = 8 << 10;
+/// The buffer size for replication and bulk transfers, which is the size of PostgreSQL's largest WAL message. A new
+/// primary cannot commit until it has sent its current segment twice, which is up to 32 MiB.
+const BULK_BUFFER_BYTES: usize = 128 << 10;
 /// Time that a client gets to read the termination error and disconnect.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that a newly connected client gets to send its first query during a drain, since it logged in for that query.
@@ -128,7 +128,7 @@ pub(crate) async fn forward_bidirectional<A, B>(
         () = closed => {}
         () = shutdown.requested() => {}
         // A reset by either side counts as a normal disconnect.
-        _ended = copy_bidirectional_with_sizes(left, right, WAL_BUFFER_BYTES, WAL_BUFFER_BYTES) => {}
+        _ended = copy_bidirectional_with_sizes(left, right, BULK_BUFFER_BYTES, BULK_BUFFER_BYTES) => {}
     }
 }
 
@@ -233,7 +233,7 @@ async fn forward_one_way<T>(
     before: impl Fn(&[u8]) -> (T, Option<InDoubtCommit>),
     after: impl Fn(T),
 ) -> Result<(), ForwardingError> {
-    let mut chunk = vec![0; BUFFER_BYTES];
+    let mut chunk = vec![0; INITIAL_BUFFER_BYTES];
     loop {
         let read = from.read(&mut chunk).await?;
         if read == 0 {
@@ -251,6 +251,10 @@ async fn forward_one_way<T>(
             return Err(ForwardingError::InDoubt(in_doubt));
         }
         after(summary);
+        // A full buffer indicates a bulk transfer. Other connections keep their small buffers.
+        if read == chunk.len() {
+            chunk.resize(BULK_BUFFER_BYTES.min(read * 2), 0);
+        }
     }
 }
 
