@@ -56,16 +56,18 @@ impl Run {
         name: &str,
         completed: &[Phase],
     ) -> Result<(GraphId, Graph, Option<String>), StopReason> {
+        let unchanged_topology = self.unchanged_topology.take();
         let is_resumed = self.claim.owner_epoch > 1 || self.claim.resume;
         let may_be_stored = is_resumed || self.claim.status != ExecutionStatus::Pending;
         if may_be_stored && let Some(stored) = self.retry(|| self.store().graph_get(self.claim.id, name)).await? {
             let tasks = stored.operations.into_iter().map(load).collect::<Result<_, _>>()?;
             return Ok((stored.id, Graph { tasks }, stored.failure));
         }
-        let mut topology = match program.plans_with_consent() {
-            true if program.is_update() => Box::pin(self.topology_for_update()).await?,
-            true => self.topology_for_consent().await?,
-            false => self.topology().await?,
+        let mut topology = match unchanged_topology {
+            Some(topology) => *topology,
+            None if program.is_update() => Box::pin(self.topology_for_update()).await?,
+            None if program.plans_with_consent() => self.topology_for_consent().await?,
+            None => self.topology().await?,
         };
         if program.is_heal() && completed.is_empty() {
             topology.is_uninstalled = self.retry(|| self.store().is_uninstalled(&self.claim)).await?;
@@ -74,14 +76,20 @@ impl Run {
             topology.has_dependents = self.retry(|| self.store().has_dependents(&self.claim)).await?;
         }
         let rolls_back = program.rolls_back_on_plan_error(completed);
+        let is_update = program.is_update();
         let program = program.clone();
         let completed = completed.to_vec();
         // Planning time grows with the deployment's size, so planning must not block an async worker thread.
-        let (graph, failure) = match compute(move || program.graph(&completed, &topology, &mut RandomIds)).await? {
+        let plan = move || (program.graph(&completed, &topology, &mut RandomIds), Box::new(topology));
+        let (planned, topology) = compute(plan).await?;
+        let (graph, failure) = match planned {
             Ok(graph) => (graph, None),
             Err(error) if rolls_back => (Graph::default(), Some(error.to_string())),
             Err(error) => return Err(StopReason::Fatal(error.to_string())),
         };
+        if is_update && graph.tasks.is_empty() {
+            self.unchanged_topology = Some(topology);
+        }
         if self.claim.is_dry_run {
             Box::pin(self.log_removals_in_other_deployments(&graph)).await?;
         }

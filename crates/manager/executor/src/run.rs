@@ -10,7 +10,7 @@ use conclave_runtime::{Shutdown, ShutdownTrigger, TaskFailed, Tasks, clock, comp
 use conclave_store::{ClaimableExecution, ClaimedExecution, ExecutionEnd, Masked, Store, StoreError};
 use conclave_types::{Credential, EventRecord, ExecutionStatus, GraphId, OperationId, OperationState};
 use conclave_workflow::{
-    Engine, Failure, FailureKind, GraphOutcome, IdSource, NextAction, Phase, Program, Settings, WorkflowCall,
+    Engine, Failure, FailureKind, GraphOutcome, IdSource, NextAction, Phase, Program, Settings, Topology, WorkflowCall,
 };
 use serde_json::Value;
 use tokio::sync::{Notify, OnceCell, mpsc};
@@ -115,6 +115,8 @@ pub(crate) struct Run {
     /// Receipts for the outcomes that the engine has received but that are not in the database yet.
     pub(crate) receipts: Vec<Receipt>,
     pub(crate) deferred: DeferredWrites,
+    /// The topology of an update's previous phase, if that had nothing to do. Most of its phases are empty.
+    pub(crate) unchanged_topology: Option<Box<Topology>>,
     /// Whether the last leases of a step included the deployment's directories.
     pub(crate) holds_directories: bool,
     /// The status with which the last step has ended the execution.
@@ -145,6 +147,7 @@ impl Run {
             handover: stop.child(),
             receipts: Vec::new(),
             deferred: DeferredWrites::default(),
+            unchanged_topology: None,
             holds_directories: false,
             final_status: None,
             stop,
@@ -333,6 +336,7 @@ impl Run {
         let blueprints = self.retry(|| self.store().blueprints_owned(&self.claim)).await?;
         (self.claim.blueprint, self.claim.former_blueprint) = blueprints;
         self.data = Arc::default();
+        self.unchanged_topology = None;
         Ok(())
     }
 

@@ -31,6 +31,9 @@ use crate::references::InputReference;
 use crate::rows::{RandomSuffix, new_dependencies, new_node};
 use crate::topology::{interim_instances, planned_node, stored_node, stored_topology, topology_of};
 
+/// Nine tenths of a plan are operations that do nothing. From this size, storing them would dominate an update's time.
+const LARGE_PLAN_TEMPLATES: usize = 100;
+
 /// The changes that an update would make.
 #[derive(Debug)]
 pub struct UpdatePlan {
@@ -77,7 +80,8 @@ pub(super) fn build_update_plan(
         .unwrap_or(deployment.runtime_only_evaluation);
     let mut evaluated = evaluated_plan(&declared, &given_inputs, runtime_only_evaluation, &assumed)?;
     // Every deployment must be updatable, so a large plan is reduced to the parts that count when one is created.
-    let is_large = MemoryBudget::for_plan("the plan").charge_value(&evaluated).is_err();
+    let is_large = evaluated.nodes.len() >= LARGE_PLAN_TEMPLATES
+        || MemoryBudget::for_plan("the plan").charge_value(&evaluated).is_err();
     if is_large {
         evaluated.remove_interfaces();
     }
