@@ -321,10 +321,8 @@ impl FileSync {
     /// # Errors
     /// When the change cannot be committed.
     pub async fn remove_all(&self, roots: &[String]) -> Result<u64, FileSyncError> {
-        let expected = Expected::Anything;
-        let step = |root| parse_path(root).map(|root| Step::Remove { root, expected });
-        self.commit_and_wait(roots.iter().map(step).collect::<Result<_, _>>()?)
-            .await
+        let removals = Vec::from_iter(roots.iter().map(|root| (root, Expected::Anything)));
+        self.remove_all_if(removals).await
     }
 
     /// Removes everything at and below `root` if the precondition `expected` holds.
@@ -332,8 +330,20 @@ impl FileSync {
     /// # Errors
     /// [`FileSyncError::Conflict`] if the precondition fails.
     pub async fn remove_if(&self, root: impl AsRef<[u8]>, expected: Expected) -> Result<u64, FileSyncError> {
-        let root = parse_path(root)?;
-        self.commit_and_wait(vec![Step::Remove { root, expected }]).await
+        self.remove_all_if(vec![(root, expected)]).await
+    }
+
+    /// Removes several trees in one change, each with its own precondition.
+    ///
+    /// # Errors
+    /// [`FileSyncError::Conflict`] if a precondition fails. Nothing is changed in that case.
+    pub async fn remove_all_if(&self, removals: Vec<(impl AsRef<[u8]>, Expected)>) -> Result<u64, FileSyncError> {
+        let mut steps = Vec::new();
+        for (root, expected) in removals {
+            let root = parse_path(root)?;
+            steps.push(Step::Remove { root, expected });
+        }
+        self.commit_and_wait(steps).await
     }
 
     /// Renames a file or a subtree without transferring any content.

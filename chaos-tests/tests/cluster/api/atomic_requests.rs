@@ -362,8 +362,12 @@ async fn files_of_an_abandoned_upload_are_removed_unless_it_was_repeated() {
     let blueprints = resources_dir(&test, 1).join("blueprints/default_tenant");
     assert!(blueprints.join("abandoned").exists());
 
-    sql(&test, "UPDATE requests.file_cleanups SET due_at = now()").await;
-    wait_until(&test, "NOT EXISTS (SELECT FROM requests.file_cleanups)").await;
+    // This cleanup has an invalid path. It fails, and must not block the others of its batch.
+    let make_due = r#"UPDATE requests.file_cleanups SET due_at = now();
+        INSERT INTO requests.file_cleanups VALUES (gen_random_uuid(), '{"kind": "tenant", "id": ".."}', now())"#;
+    sql(&test, make_due).await;
+    let kinds = "SELECT array_agg(resource ->> 'kind') FROM requests.file_cleanups";
+    wait_until(&test, &format!("({kinds}) = '{{tenant}}'")).await;
     assert!(!blueprints.join("abandoned").exists());
     assert!(blueprints.join("repeated/blueprint.yaml").exists());
 }

@@ -102,7 +102,7 @@ impl Session {
             tenant: target.tenant().to_owned(),
             id: id.0,
         };
-        self.remove_files_on_commit(files).await?;
+        self.remove_files_on_commit(vec![files]).await?;
         Ok(blueprint)
     }
 }

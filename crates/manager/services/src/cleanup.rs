@@ -13,13 +13,15 @@ use conclave_snapshots::Snapshots;
 use conclave_store::request_transaction::{self, Outcome};
 use conclave_store::{FileCleanup, FileUsage, MarkerExpiry, ResourceWithFiles, WorkKind};
 
-use crate::{Result, Services, Session};
+use crate::{Error, Result, Services, Session};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// One round can remove the files of thousands of deleted deployments.
 const ROUND_ALLOWANCE: Duration = Duration::from_secs(1800);
 /// An upload that has not committed this long after its files started to replicate counts as abandoned.
 const ABANDONED_UPLOAD_DELAY: Duration = Duration::from_secs(2 * 3600);
+/// The number of resources whose files one replicated change removes.
+const BATCH_SIZE: usize = 500;
 const BLUEPRINT_AREAS: [&str; 2] = ["blueprints", "uploaded-blueprints"];
 const DEPLOYMENT_AREAS: [&str; 2] = ["deployments", conclave_workdirs::AREA];
 
@@ -37,31 +39,38 @@ fn paths_of(resource: &ResourceWithFiles) -> Vec<String> {
     }
 }
 
-fn log_failure(cleanup: &FileCleanup, result: Result<()>) {
-    if let Err(error) = result {
-        tracing::warn!(resource = ?cleanup.resource, %error, "failed to clean up a resource's files; retrying later");
-    }
+fn log_failure(cleanup: &FileCleanup, error: &Error) {
+    tracing::warn!(resource = ?cleanup.resource, %error, "failed to clean up a resource's files; retrying later");
 }
 
 impl Session {
-    /// Removes the files of a resource that this request deletes, once the request has committed.
-    pub(crate) async fn remove_files_on_commit(&self, resource: ResourceWithFiles) -> Result<()> {
-        let cleanup = self.store.file_cleanup_create(resource, Duration::ZERO).await?;
+    /// Removes the files of resources that this request deletes, once the request has committed.
+    pub(crate) async fn remove_files_on_commit(&self, resources: Vec<ResourceWithFiles>) -> Result<()> {
+        let cleanups = self.store.file_cleanups_create(resources, Duration::ZERO).await?;
         let services = Arc::clone(&self.services);
-        let remove = async move { log_failure(&cleanup, services.clean_up_files(&cleanup).await) };
+        let remove = async move {
+            for (cleanup, error) in services.clean_up_files(&cleanups).await {
+                log_failure(cleanup, &error);
+            }
+        };
         request_transaction::after_commit(remove).await;
         Ok(())
     }
 
     /// Removes the files that this request is about to write, unless their resource exists when the request has ended.
     pub(crate) async fn remove_files_unless_created(&self, resource: ResourceWithFiles) -> Result<()> {
-        let create = self.store.file_cleanup_create(resource, ABANDONED_UPLOAD_DELAY);
-        let cleanup = request_transaction::outside(create).await?;
+        let create = self.store.file_cleanups_create(vec![resource], ABANDONED_UPLOAD_DELAY);
+        let cleanups = request_transaction::outside(create).await?;
         let services = Arc::clone(&self.services);
         let end_upload = |outcome| async move {
             // A commit with an unknown outcome may still be in progress, so its files stay protected.
-            if outcome != Outcome::Unknown {
-                log_failure(&cleanup, services.clean_up_upload(&cleanup).await);
+            if outcome == Outcome::Unknown {
+                return;
+            }
+            for cleanup in &cleanups {
+                if let Err(error) = services.clean_up_upload(cleanup).await {
+                    log_failure(cleanup, &error);
+                }
             }
         };
         request_transaction::after_end(end_upload).await;
@@ -83,15 +92,14 @@ impl Work for RequestCleanup {
         }
         store.idempotency_keys_expire().await?;
         let mut result = Ok(Round::Done);
-        for cleanup in store.file_cleanups_due().await? {
-            // A failed cleanup stays due, and does not block the others.
-            match self.services.clean_up_files(&cleanup).await {
-                Err(error) if error.status >= 500 => {
-                    let reason = error.log_message();
-                    result = Err(format!("failed to clean up the files of {:?}: {reason}", cleanup.resource).into());
-                }
+        let due = store.file_cleanups_due().await?;
+        for (cleanup, error) in self.services.clean_up_files(&due).await {
+            if error.status >= 500 {
+                let reason = error.log_message();
+                result = Err(format!("failed to clean up the files of {:?}: {reason}", cleanup.resource).into());
+            } else {
                 // A user causes the other errors, such as an invalid path or a conflict with a new upload.
-                other => log_failure(&cleanup, other),
+                log_failure(cleanup, &error);
             }
         }
         result
@@ -114,42 +122,85 @@ impl Services {
     }
 
     async fn clean_up_upload(&self, cleanup: &FileCleanup) -> Result<()> {
-        if self.store.file_usage(&cleanup.resource).await? == FileUsage::Used {
-            return Ok(self.store.file_cleanup_delete(cleanup.id).await?);
+        let batch = std::slice::from_ref(cleanup);
+        if self.store.file_usages(batch).await? == [FileUsage::Used] {
+            return Ok(self.store.file_cleanups_delete(&[cleanup.id]).await?);
         }
         self.store.file_cleanup_make_due(cleanup.id).await?;
-        self.clean_up_files(cleanup).await
+        self.clean_up_batch(batch).await
     }
 
-    async fn clean_up_files(&self, cleanup: &FileCleanup) -> Result<()> {
+    /// Runs cleanups, and returns those that have failed. They stay due.
+    async fn clean_up_files<'c>(&self, cleanups: &'c [FileCleanup]) -> Vec<(&'c FileCleanup, Error)> {
+        let mut failures = Vec::new();
+        let mut batches = Vec::from_iter(cleanups.chunks(BATCH_SIZE));
+        while let Some(batch) = batches.pop() {
+            match self.clean_up_batch(batch).await {
+                Ok(()) => {}
+                // An invalid path or a conflict with a new upload must not block the other cleanups of its batch.
+                Err(error) if error.status < 500 && batch.len() > 1 => batches.extend(batch.chunks(batch.len() / 2)),
+                Err(error) => failures.push((&batch[0], error)),
+            }
+        }
+        failures
+    }
+
+    /// Removes the files of all unused resources in one replicated change.
+    async fn clean_up_batch(&self, cleanups: &[FileCleanup]) -> Result<()> {
         // The versions are read before the database. An upload that the query below misses therefore writes newer
         // versions, which the conditional removal leaves alone.
         self.files.catch_up().await?;
+        let versions = Vec::from_iter(cleanups.iter().map(|cleanup| self.current_versions(&cleanup.resource)));
+        let usages = self.store.file_usages(cleanups).await?;
+        let may_remove = usages.contains(&FileUsage::Unused) && self.store.proves_current().await?;
+        let mut finished = Vec::new();
+        let mut unused = Vec::new();
         let mut removals = Vec::new();
-        for path in paths_of(&cleanup.resource) {
-            // A missing path is removed too, because that change makes the nodes delete their local working copies.
-            let entry = self.files.entry(&path);
-            let expected = entry.map_or(Expected::Nothing, |entry| Expected::Version(entry.version));
-            removals.push((path, expected));
-        }
-        match self.store.file_usage(&cleanup.resource).await? {
-            FileUsage::Undecided => return Ok(()),
-            FileUsage::Used => {}
-            FileUsage::Unused if !self.store.proves_current().await? => return Ok(()),
-            FileUsage::Unused => {
-                // The name becomes free for other scripts, so no database that still has the row may pass as current.
-                if matches!(cleanup.resource, ResourceWithFiles::Blueprint { .. }) {
-                    self.store.identity_renew().await?;
+        for ((cleanup, usage), versions) in cleanups.iter().zip(usages).zip(versions) {
+            match usage {
+                FileUsage::Used => finished.push(cleanup.id),
+                FileUsage::Unused if may_remove => {
+                    finished.push(cleanup.id);
+                    unused.push(&cleanup.resource);
+                    removals.extend(versions);
                 }
-                for (path, expected) in removals {
-                    self.files.remove_if(path, expected).await?;
-                }
-                if let ResourceWithFiles::Snapshot { id } = &cleanup.resource {
-                    self.remove_if_empty(&Snapshots::directory(id)).await?;
-                }
+                FileUsage::Unused | FileUsage::Undecided => {}
             }
         }
-        Ok(self.store.file_cleanup_delete(cleanup.id).await?)
+        if !unused.is_empty() {
+            self.remove_unused(&unused, removals).await?;
+        }
+        if !finished.is_empty() {
+            self.store.file_cleanups_delete(&finished).await?;
+        }
+        Ok(())
+    }
+
+    /// A missing path is included, because its removal makes the nodes delete their local working copies.
+    fn current_versions(&self, resource: &ResourceWithFiles) -> Vec<(String, Expected)> {
+        let with_version = |path: String| {
+            let entry = self.files.entry(&path);
+            (
+                path,
+                entry.map_or(Expected::Nothing, |entry| Expected::Version(entry.version)),
+            )
+        };
+        paths_of(resource).into_iter().map(with_version).collect()
+    }
+
+    async fn remove_unused(&self, resources: &[&ResourceWithFiles], removals: Vec<(String, Expected)>) -> Result<()> {
+        // The name becomes free for other scripts, so no database that still has the row may pass as current.
+        let is_blueprint = |resource: &&ResourceWithFiles| matches!(resource, ResourceWithFiles::Blueprint { .. });
+        if resources.iter().any(is_blueprint) {
+            self.store.identity_renew().await?;
+        }
+        self.files.remove_all_if(removals).await?;
+        for resource in resources {
+            if let ResourceWithFiles::Snapshot { id } = resource {
+                self.remove_if_empty(&Snapshots::directory(id)).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn remove_if_empty(&self, directory: &str) -> Result<()> {

@@ -181,15 +181,15 @@ impl Session {
         let schedules = self.matching_ids(Resource::SCHEDULES, of_targets).await?;
         self.affected.add_all(Resource::SCHEDULES, schedules);
         self.store.dependencies_delete_among(&targets).await?;
+        let mut files = Vec::new();
         for target in &targets {
             let deleted = self.store.deployment_delete(target, is_forced).await;
             deleted.map_err(|error| Error::from(error).conflict_as(ErrorCode::DependentExists))?;
-            let files = ResourceWithFiles::Deployment {
+            files.push(ResourceWithFiles::Deployment {
                 tenant: target.tenant().to_owned(),
                 id: target.id().to_string(),
-            };
-            self.remove_files_on_commit(files).await?;
+            });
         }
-        Ok(())
+        self.remove_files_on_commit(files).await
     }
 }

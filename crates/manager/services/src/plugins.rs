@@ -68,7 +68,7 @@ impl Session {
                 self.agent_manager.queue_plugin_change(agent, row.clone(), false)?;
             }
         }
-        self.remove_files_on_commit(ResourceWithFiles::Plugin { id: id.0 })
+        self.remove_files_on_commit(vec![ResourceWithFiles::Plugin { id: id.0 }])
             .await?;
         Ok(plugin)
     }
@@ -150,25 +150,20 @@ impl Session {
             request.managers
         };
         let agent_hosts = agents.iter().map(|agent| PluginHost::Agent(agent.name.clone()));
-        for host in managers
-            .into_iter()
-            .map(PluginHost::Manager)
-            .chain(agent_hosts)
-            .collect::<Vec<_>>()
-        {
-            self.store
-                .plugin_state_change(
-                    &self.writable_tenant()?,
-                    id.0,
-                    &host,
-                    InstallationState::PendingInstall.as_str(),
-                    None,
-                )
-                .await?;
-        }
+        let hosts = managers.into_iter().map(PluginHost::Manager).chain(agent_hosts);
+        self.request_installation(id.0, hosts.collect()).await?;
         for agent in agents {
             self.agent_manager.queue_plugin_change(agent, plugin.clone(), true)?;
         }
         self.get(id).await
+    }
+
+    pub(crate) async fn request_installation(&self, id: uuid::Uuid, hosts: Vec<PluginHost>) -> Result<()> {
+        let tenant = self.writable_tenant()?;
+        let state = InstallationState::PendingInstall.as_str();
+        for host in &hosts {
+            self.store.plugin_state_change(&tenant, id, host, state, None).await?;
+        }
+        Ok(())
     }
 }

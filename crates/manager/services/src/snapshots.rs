@@ -81,7 +81,7 @@ impl Session {
         let files = ResourceWithFiles::Snapshot {
             id: target.id().to_string(),
         };
-        self.remove_files_on_commit(files).await?;
+        self.remove_files_on_commit(vec![files]).await?;
         Ok(snapshot)
     }
 

@@ -31,7 +31,7 @@ impl Session {
         let tenant = self.read(&name).await?;
         self.store.tenant_delete(&self.writable_cluster()?, &name).await?;
         // The files are removed so that a new tenant with the same name starts empty.
-        self.remove_files_on_commit(ResourceWithFiles::Tenant { id: name.0 })
+        self.remove_files_on_commit(vec![ResourceWithFiles::Tenant { id: name.0 }])
             .await?;
         Ok(tenant)
     }

@@ -65,19 +65,27 @@ pub(crate) fn pending_cleanup_error() -> StoreError {
 }
 
 impl Store {
-    /// Schedules a cleanup. Until `delay` has passed, it protects the files from other cleanups.
-    pub async fn file_cleanup_create(
+    /// Schedules a cleanup for each resource. Until `delay` has passed, it protects the files from other cleanups.
+    pub async fn file_cleanups_create(
         &self,
-        resource: ResourceWithFiles,
+        resources: Vec<ResourceWithFiles>,
         delay: Duration,
-    ) -> Result<FileCleanup, StoreError> {
+    ) -> Result<Vec<FileCleanup>, StoreError> {
+        let with_id = |resource| FileCleanup {
+            id: Uuid::new_v4(),
+            resource,
+        };
+        let cleanups = Vec::from_iter(resources.into_iter().map(with_id));
+        let sql = "INSERT INTO requests.file_cleanups SELECT id, resource, now() + make_interval(secs => $3)
+            FROM unnest($1::uuid[], $2::jsonb[]) AS c (id, resource)";
         let client = self.writer(&Bookkeeping).await?;
-        let id = Uuid::new_v4();
-        let sql = "INSERT INTO requests.file_cleanups VALUES ($1, $2, now() + make_interval(secs => $3))";
         client
-            .write(sql, &[&id, &json!(resource), &delay.as_secs_f64()])
+            .write(
+                sql,
+                &[&ids_of(&cleanups), &resources_of(&cleanups), &delay.as_secs_f64()],
+            )
             .await?;
-        Ok(FileCleanup { id, resource })
+        Ok(cleanups)
     }
 
     /// Makes a cleanup due immediately.
@@ -93,33 +101,44 @@ impl Store {
         rows.iter().map(decode).collect()
     }
 
-    /// Returns whether the files of a resource are needed.
-    pub async fn file_usage(&self, resource: &ResourceWithFiles) -> Result<FileUsage, StoreError> {
-        let rows = match resource {
-            ResourceWithFiles::Blueprint { .. } => "blueprints WHERE tenant_name = r.tenant AND id = r.id",
-            ResourceWithFiles::Deployment { .. } => "deployments WHERE tenant_name = r.tenant AND id = r.id",
-            ResourceWithFiles::Plugin { .. } => "plugins WHERE id = r.id::uuid",
-            ResourceWithFiles::Snapshot { .. } => "snapshots WHERE id = r.id",
-            ResourceWithFiles::Tenant { .. } => "tenants WHERE name = r.id",
+    /// Returns for each cleanup whether the files of its resource are needed.
+    pub async fn file_usages(&self, cleanups: &[FileCleanup]) -> Result<Vec<FileUsage>, StoreError> {
+        // `OFFSET 0` makes each check an index lookup. PostgreSQL could otherwise hash a whole table for it.
+        let sql = "SELECT CASE r.kind
+                    WHEN 'blueprint' THEN
+                        EXISTS (SELECT FROM blueprints WHERE tenant_name = r.tenant AND id = r.id OFFSET 0)
+                    WHEN 'deployment' THEN
+                        EXISTS (SELECT FROM deployments WHERE tenant_name = r.tenant AND id = r.id OFFSET 0)
+                    WHEN 'plugin' THEN EXISTS (SELECT FROM plugins WHERE id = r.id::uuid OFFSET 0)
+                    WHEN 'snapshot' THEN EXISTS (SELECT FROM snapshots WHERE id = r.id OFFSET 0)
+                    WHEN 'tenant' THEN EXISTS (SELECT FROM tenants WHERE name = r.id OFFSET 0)
+                END AS is_used,
+                EXISTS (SELECT FROM restoration) OR EXISTS (
+                    SELECT FROM requests.file_cleanups WHERE resource = c.resource AND due_at > now() OFFSET 0
+                ) AS is_undecided
+            FROM unnest($1::jsonb[]) WITH ORDINALITY AS c (resource, position),
+                jsonb_to_record(c.resource) AS r (kind text, tenant text, id text)
+            ORDER BY c.position";
+        let rows = self.client().await?.read(sql, &[&resources_of(cleanups)]).await?;
+        let usage = |row: &tokio_postgres::Row| match (row.get("is_used"), row.get("is_undecided")) {
+            (true, _) => FileUsage::Used,
+            (false, true) => FileUsage::Undecided,
+            (false, false) => FileUsage::Unused,
         };
-        let sql = format!(
-            "SELECT EXISTS (SELECT FROM {rows}) AS is_used, EXISTS (SELECT FROM restoration)
-                OR EXISTS (SELECT FROM requests.file_cleanups WHERE resource = $1 AND due_at > now()) AS is_undecided
-            FROM jsonb_to_record($1) AS r (tenant text, id text)"
-        );
-        let row = self.client().await?.read_one(&sql, &[&json!(resource)]).await?;
-        Ok(if row.get("is_used") {
-            FileUsage::Used
-        } else if row.get("is_undecided") {
-            FileUsage::Undecided
-        } else {
-            FileUsage::Unused
-        })
+        Ok(rows.iter().map(usage).collect())
     }
 
-    /// Deletes a cleanup that is finished or no longer needed.
-    pub async fn file_cleanup_delete(&self, id: Uuid) -> Result<(), StoreError> {
-        let sql = "DELETE FROM requests.file_cleanups WHERE id = $1";
-        self.writer(&Bookkeeping).await?.write(sql, &[&id]).await.map(drop)
+    /// Deletes cleanups that are finished or no longer needed.
+    pub async fn file_cleanups_delete(&self, ids: &[Uuid]) -> Result<(), StoreError> {
+        let sql = "DELETE FROM requests.file_cleanups WHERE id = ANY($1)";
+        self.writer(&Bookkeeping).await?.write(sql, &[&ids]).await.map(drop)
     }
+}
+
+fn ids_of(cleanups: &[FileCleanup]) -> Vec<Uuid> {
+    cleanups.iter().map(|cleanup| cleanup.id).collect()
+}
+
+fn resources_of(cleanups: &[FileCleanup]) -> Vec<serde_json::Value> {
+    cleanups.iter().map(|cleanup| json!(cleanup.resource)).collect()
 }

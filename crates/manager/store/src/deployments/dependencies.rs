@@ -321,9 +321,11 @@ async fn update_consumer_label(
 
 /// Removes a deployment that is about to be deleted from the label `csys-consumer-id` of the deployments that it uses.
 pub(crate) async fn remove_consumer_labels(transaction: &Transaction<'_>, source_row: i64) -> Result<(), StoreError> {
+    // Most deployments use no other. `EXISTS` is evaluated first, and spares them the search by label.
     let sql = "UPDATE deployments t SET labels = jsonb_path_query_array(t.labels,
             '$[*] ? (@.key != \"csys-consumer-id\" || @.value != $id)', jsonb_build_object('id', s.id))
         FROM deployments s WHERE s.row_id = $1 AND t.tenant_name = s.tenant_name
+            AND EXISTS (SELECT FROM inter_deployment_dependencies WHERE source_row_id = $1)
             AND t.labels @> jsonb_build_array(jsonb_build_object('key', 'csys-consumer-id', 'value', s.id))
             AND t.id IN (SELECT target_id FROM inter_deployment_dependencies WHERE source_row_id = $1)";
     transaction.write(sql, &[&source_row]).await.map(drop)

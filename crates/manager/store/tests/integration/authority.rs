@@ -17,9 +17,9 @@ const WRITES_WITHOUT_PROOF: [&str; 15] = [
     // The manager keeps records about requests.
     "audit_add",
     "commit_markers_expire",
-    "file_cleanup_create",
-    "file_cleanup_delete",
     "file_cleanup_make_due",
+    "file_cleanups_create",
+    "file_cleanups_delete",
     "idempotency_key_claim",
     "idempotency_key_complete",
     "idempotency_keys_expire",

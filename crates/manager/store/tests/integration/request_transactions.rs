@@ -32,7 +32,7 @@ async fn failed_call_is_rolled_back_alone_at_any_position() {
     let store = database.store().await;
     // The creation of this tenant fails after its row has been inserted.
     let files = conclave_store::ResourceWithFiles::Tenant { id: "busy".to_owned() };
-    store.file_cleanup_create(files, Duration::ZERO).await.unwrap();
+    store.file_cleanups_create(vec![files], Duration::ZERO).await.unwrap();
     let request = async {
         for name in ["busy", "first", "default_tenant", "busy", "second", "busy"] {
             let created = store.tenant_create(&proofs::cluster(), &name.into()).await;
@@ -137,11 +137,39 @@ async fn name_is_not_reused_before_its_files_are_removed() {
     let database = TestDatabase::create().await;
     let store = database.store().await;
     let files = conclave_store::ResourceWithFiles::Tenant { id: "first".to_owned() };
-    let cleanup = store.file_cleanup_create(files, Duration::ZERO).await.unwrap();
+    let cleanups = store.file_cleanups_create(vec![files], Duration::ZERO).await.unwrap();
     let rejected = store.tenant_create(&proofs::cluster(), &"first".into()).await;
     assert!(matches!(rejected, Err(StoreError::Unavailable(_))), "{rejected:?}");
-    store.file_cleanup_delete(cleanup.id).await.unwrap();
+    store.file_cleanups_delete(&[cleanups[0].id]).await.unwrap();
     store.tenant_create(&proofs::cluster(), &"first".into()).await.unwrap();
+}
+
+#[tokio::test]
+async fn one_query_finds_the_usage_of_every_kind_of_files() {
+    use conclave_store::{FileUsage, ResourceWithFiles};
+
+    let database = TestDatabase::create().await;
+    let store = database.store().await;
+    let of_tenant = |id: &str| ResourceWithFiles::Tenant { id: id.to_owned() };
+    let (tenant, id) = (conclave_model::TenantName::from("default_tenant"), "gone".to_owned());
+    let blueprint = ResourceWithFiles::Blueprint {
+        tenant: tenant.clone(),
+        id: id.clone(),
+    };
+    let upload = store.file_cleanups_create(vec![blueprint.clone()], Duration::from_secs(3600));
+    upload.await.unwrap();
+    let (resources, expected): (Vec<_>, Vec<_>) = [
+        (of_tenant("gone"), FileUsage::Unused),
+        (of_tenant("default_tenant"), FileUsage::Used),
+        (blueprint, FileUsage::Undecided),
+        (ResourceWithFiles::Plugin { id: uuid::Uuid::nil() }, FileUsage::Unused),
+        (ResourceWithFiles::Snapshot { id: id.clone() }, FileUsage::Unused),
+        (ResourceWithFiles::Deployment { tenant, id }, FileUsage::Unused),
+    ]
+    .into_iter()
+    .unzip();
+    let cleanups = store.file_cleanups_create(resources, Duration::ZERO).await.unwrap();
+    assert_eq!(store.file_usages(&cleanups).await.unwrap(), expected);
 }
 
 #[tokio::test]
