@@ -42,6 +42,9 @@ pub(crate) enum EnvironmentKey {
         version: String,
         /// Whether all tenants may use it. No tenant's account takes part in building such an environment.
         is_global: bool,
+        /// Whether a blueprint passes `install_arguments`. An environment that was built in advance lacks them, and
+        /// must be replaced. One that has them also serves the other blueprints, so no two keep replacing each other's.
+        has_arguments: bool,
     },
     /// A source plugin, built for one deployment.
     Source {
@@ -63,13 +66,14 @@ pub(crate) enum Origin {
 }
 
 impl EnvironmentKey {
-    pub(crate) fn of_upload(wagon: &Wagon) -> Self {
+    pub(crate) fn of_upload(wagon: &Wagon, arguments: &[String]) -> Self {
         Self::Uploaded {
             id: wagon.id,
             tenant: wagon.tenant.clone(),
             package: wagon.package.name.clone(),
             version: wagon.package.version.clone(),
             is_global: wagon.visibility == "global",
+            has_arguments: !arguments.is_empty(),
         }
     }
 
@@ -91,6 +95,11 @@ impl EnvironmentKey {
                 // The number keeps out the environments of releases 1 to 3, which a tenant's arguments could change.
                 format!("plugin_{id}{GLOBAL_MARKER}2_")
             }
+            Self::Uploaded {
+                id,
+                has_arguments: true,
+                ..
+            } => format!("plugin_{id}_arguments_"),
             Self::Uploaded { id, .. } => format!("plugin_{id}_"),
             Self::Source { deployment_row, .. } => format!("source_{deployment_row}_"),
         }
@@ -367,6 +376,7 @@ mod tests {
             package: package.into(),
             version: "1.0".into(),
             is_global: false,
+            has_arguments: false,
         }
     }
 

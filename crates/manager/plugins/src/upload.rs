@@ -41,6 +41,8 @@ pub struct UploadedPlugin {
     pub blueprint_labels: Option<Value>,
     /// The resource tags: arbitrary values by name.
     pub resource_tags: Option<Value>,
+    /// Whether the YAML file runs the plugin on managers, and not only on agents' hosts.
+    pub runs_on_managers: bool,
 }
 
 /// The reason why an upload is rejected.
@@ -343,10 +345,16 @@ fn assemble(
         labels: labels(main, "labels")?,
         blueprint_labels: labels(main, "blueprint_labels")?,
         resource_tags: main.get("resource_tags").filter(|tags| !tags.is_null()).cloned(),
+        runs_on_managers: runs_on_managers(main),
         package,
         dir: dir.to_owned(),
         yaml_files,
     })
+}
+
+fn runs_on_managers(yaml: &Value) -> bool {
+    let mut plugins = yaml["plugins"].as_object().into_iter().flat_map(Map::values);
+    plugins.any(|plugin| plugin["executor"] == "central_deployment_agent")
 }
 
 /// Returns whether a YAML file lists packages but not this one. Blueprints that import such a file would not find their
@@ -449,6 +457,14 @@ mod tests {
             (Some(json!({"k": ["v"]})), Some(json!({"t": 1})))
         );
         assert!(both.dir.join("icon.png").is_file() && both.dir.join("p-1.0.wgn").is_file());
+    }
+
+    #[test]
+    fn only_the_managers_executor_runs_a_plugin_on_managers() {
+        let with_executor = |executor| runs_on_managers(&json!({"plugins": {"x": {"executor": executor}}}));
+        assert!(with_executor("central_deployment_agent"));
+        assert!(!with_executor("host_agent"));
+        assert!(!runs_on_managers(&Value::Null));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use conclave_filesync::Expected;
 use conclave_model::{List, PluginId, UploadPlugin, UploadedPlugins};
 use conclave_plugins::{UploadJob, UploadedPlugin};
-use conclave_store::{NewPlugin, PluginRow, ResourceWithFiles};
+use conclave_store::{NewPlugin, PluginHost, PluginRow, ResourceWithFiles};
 use uuid::Uuid;
 
 use crate::isolated::in_parser_slot;
@@ -35,11 +35,13 @@ impl Session {
         let is_bundle = !matches!(parsed.as_slice(), [single] if !single.is_bundled);
         let mut trees = Vec::new();
         let mut new = Vec::new();
+        let mut for_managers = Vec::new();
         for plugin in parsed {
             let id = upload.id.filter(|_| !is_bundle).map_or_else(Uuid::new_v4, |id| id.0);
             self.remove_files_unless_created(ResourceWithFiles::Plugin { id })
                 .await?;
             trees.push((format!("plugins/{id}").into_bytes(), plugin.dir, Expected::Nothing));
+            for_managers.extend(plugin.runs_on_managers.then_some(id));
             let plugin = PluginRow {
                 id,
                 tenant: tenant.name().clone(),
@@ -59,6 +61,11 @@ impl Session {
         self.files.put_trees(trees).await?;
         let ids: Vec<Uuid> = new.iter().map(|new| new.plugin.id).collect();
         self.store.plugins_create(&tenant, &new).await?;
+        // The managers build the environments now, so that the first operation on each does not wait for that.
+        for id in for_managers {
+            let managers = self.node_names().into_iter().map(PluginHost::Manager);
+            self.request_installation(id, managers.collect()).await?;
+        }
         let mut stored = Vec::new();
         for id in ids {
             stored.push(self.get(PluginId(id)).await?);

@@ -125,6 +125,8 @@ impl ManagerPackageSource {
             let wagon: Wagon = plugin.into();
             let id = wagon.id;
             workdirs.admit_tenant(&wagon.tenant).await?;
+            // The upload may be only a moment old.
+            self.files.catch_up().await?;
             match progress::allow(progress::LONG_ROUND, environments.install(wagon)).await {
                 Ok(()) => self.report_state(id, "installed", None).await,
                 Err(error) => self.report_state(id, "error", Some(&error.message)).await,

@@ -74,6 +74,8 @@ struct Inner {
     tasks: Tasks,
     builds: Mutex<HashMap<EnvironmentKey, SharedBuild>>,
     build_permits: KeyedSemaphore<String>,
+    /// Lets one build at a time replace a symlink. An upload's keys with and without arguments have the same one.
+    link_locks: KeyedSemaphore<PathBuf>,
     /// The last validation of each environment, by its directory.
     validations: Mutex<HashMap<PathBuf, Validation>>,
     /// The interpreter of the default version, which is selected again when it changes.
@@ -131,6 +133,7 @@ impl PluginEnvironments {
             tasks: tasks.clone(),
             builds: Mutex::default(),
             build_permits: KeyedSemaphore::new(MAX_CONCURRENT_BUILDS),
+            link_locks: KeyedSemaphore::new(1),
             validations: Mutex::default(),
             default_interpreter: Mutex::default(),
             bases: tokio::sync::Mutex::default(),
@@ -164,7 +167,7 @@ impl PluginEnvironments {
     /// Fails if the environment cannot be built on this node.
     pub async fn install(&self, plugin: Wagon) -> Result<(), OperationError> {
         let (build, _) = self.inner.start_build(
-            EnvironmentKey::of_upload(&plugin),
+            EnvironmentKey::of_upload(&plugin, &[]),
             BuildSource::Upload {
                 plugin: Box::new(plugin),
                 arguments: Vec::new(),
@@ -175,7 +178,7 @@ impl PluginEnvironments {
 
     /// Removes the environment of an uploaded plugin, if there is one.
     pub fn uninstall(&self, plugin: &Wagon) -> Result<(), OperationError> {
-        self.unlink(&EnvironmentKey::of_upload(plugin))
+        self.unlink(&EnvironmentKey::of_upload(plugin, &[]))
     }
 
     /// Removes the environments that only a deleted tenant could use. This function blocks.
@@ -325,13 +328,14 @@ impl Inner {
             uploads.sort_by(|candidate, other| compare_versions(&other.package.version, &candidate.package.version));
             if !uploads.is_empty() {
                 let plugin = self.select_upload(uploads).await?;
-                let key = EnvironmentKey::of_upload(&plugin);
                 let metadata = json!({
                     "package_name": plugin.package.name, "package_version": plugin.package.version,
                     "visibility": plugin.visibility, "tenant_name": plugin.tenant,
                 });
                 // A blueprint must not influence an environment that other tenants use.
-                let arguments = if key.tenant().is_some() { arguments } else { Vec::new() };
+                let is_shared = EnvironmentKey::of_upload(&plugin, &[]).tenant().is_none();
+                let arguments = if is_shared { Vec::new() } else { arguments };
+                let key = EnvironmentKey::of_upload(&plugin, &arguments);
                 let plugin = Box::new(plugin);
                 return Ok(Some((key, BuildSource::Upload { plugin, arguments }, object(metadata))));
             }
@@ -476,6 +480,8 @@ impl Inner {
         key: &EnvironmentKey,
         build_source: BuildSource,
     ) -> Result<BuiltEnvironment, OperationError> {
+        let link = self.store.link(key).map_err(non_recoverable)?;
+        let _lock = self.link_locks.acquire(link).await.map_err(recoverable)?;
         if let Some(python) = self.find_valid(key).await? {
             return Ok(BuiltEnvironment { python, summary: None });
         }

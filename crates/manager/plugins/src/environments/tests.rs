@@ -381,6 +381,32 @@ async fn a_tenant_chooses_neither_the_arguments_of_a_global_plugin_nor_the_plugi
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_build_in_advance_serves_every_blueprint_without_install_arguments() {
+    let (node, package_source) = node_with_included_wheels();
+    let wagon = package_source.plugins[0].clone();
+    let environments = node.start(package_source, None);
+    let recorder = EventRecorder::default();
+    let python_of = async |spec: &PluginSpec| environments.provide(spec, &recorder).await.unwrap().python;
+    let plain = plugin_spec("bare");
+    let mut with_arguments = plain.clone();
+    with_arguments.install_arguments = Some("--no-compile".into());
+    let is_compiled = |python: &Path| {
+        let script = "import bare, os; print(os.path.exists(bare.__cached__))";
+        run_python(python, &format!("import sys; sys.dont_write_bytecode = True; {script}"))
+    };
+
+    environments.install(wagon.clone()).await.unwrap();
+    assert_eq!(is_compiled(&python_of(&plain).await), "True");
+    assert_eq!(*recorder.0.lock(), [""; 0], "the operation has waited for a build");
+
+    let rebuilt = python_of(&with_arguments).await;
+    assert_eq!(is_compiled(&rebuilt), "False");
+    environments.install(wagon).await.unwrap();
+    assert_eq!(python_of(&plain).await, rebuilt);
+    assert_eq!(python_of(&with_arguments).await, rebuilt);
+}
+
 /// Starts a node whose base environment comes from stub wheels, and that has the plugin `bare`.
 fn node_with_included_wheels() -> (Node, Arc<MockPackageSource>) {
     let node = Node::new();

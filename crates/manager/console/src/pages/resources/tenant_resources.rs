@@ -2,7 +2,7 @@
 
 use conclave_auth::Permission;
 use conclave_model::stored;
-use conclave_model::{DeploymentGroup, InstallationState, Plugin, Secret, Site};
+use conclave_model::{DeploymentGroup, InstallationState, Plugin, PluginInstallation, Secret, Site};
 use http::Method;
 use jiff::tz::TimeZone;
 use maud::{Markup, html};
@@ -45,7 +45,7 @@ static PLUGINS: ResourceType<Plugin> = ResourceType {
         "Blueprints that import this plugin will fail to upload.",
         |plugin| delete("plugins", &plugin.id.to_string()),
     )],
-    description: "A plugin provides node types and operations. It is installed on each manager when it is first used.",
+    description: "A plugin provides node types and operations. Each manager installs it after the upload.",
     summary: None,
 };
 
@@ -260,12 +260,16 @@ fn render_installation_state(plugin: &Plugin) -> Markup {
         .iter()
         .filter(|host| host.state == InstallationState::Installed)
         .count();
+    let is_requested = |host: &PluginInstallation| {
+        use InstallationState::{Installed, Installing, PendingInstall};
+        matches!(host.state, PendingInstall | Installing | Installed)
+    };
     html! {
         @if let Some(failed) = failed {
             (StatusIcon::Failed.with_label("Failed"))
             p { (render_optional(failed.error.as_deref())) }
         }
-        @else if installed == 0 { (StatusIcon::NotCreated.with_label("Installs on first use")) }
+        @else if !states.iter().any(is_requested) { (StatusIcon::NotCreated.with_label("Installs on first use")) }
         @else if installed < states.len() { (StatusIcon::InProgress.with_label("Installing")) }
         @else { (StatusIcon::Succeeded.with_label("Installed")) }
     }
