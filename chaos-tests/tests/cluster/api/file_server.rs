@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_chaos_tests::{TestCluster, call, upload};
+use conclave_chaos_tests::{Api, TestCluster, call, upload};
 use conclave_localcluster::{Admin, RestClient};
 use conclave_testkit::wait_until;
 use serde_json::{Value, json};
@@ -389,4 +389,26 @@ async fn check_requests_during_snapshot_restore(test: &TestCluster, curl: &Curl<
     database.run("DELETE FROM restoration").await.unwrap();
     assert_eq!(put("after").status, 200);
     api.get("/blueprints").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_download_is_refused_as_soon_as_its_blueprint_is_no_longer_visible() {
+    let test = TestCluster::standalone().await;
+    let admin = test.api(1);
+    let owner = super::every_route::member(&test, "default_tenant", "user").await;
+    let other = super::every_route::member(&test, "default_tenant", "operations").await;
+    let nodes = "node_templates: {app: {type: cloudify.nodes.Root}}";
+    owner.upload("own?visibility=private", nodes, &[]).await;
+    let status = async |user: &Api| {
+        let path = "/resources/blueprints/default_tenant/own/blueprint.yaml";
+        user.0.call("HEAD", path, Bytes::new(), TIMEOUT).await.unwrap().status
+    };
+    for _ in 0..3 {
+        assert_eq!(status(&owner).await, 200);
+        assert_eq!(status(&other).await, 404);
+        admin.send("PATCH /blueprints/own", json!({"creator": "admin"})).await;
+        assert_eq!(status(&owner).await, 404);
+        let creator = json!({"creator": "default_tenant-user"});
+        admin.send("PATCH /blueprints/own", creator).await;
+    }
 }

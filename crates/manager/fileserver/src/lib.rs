@@ -11,6 +11,7 @@ mod error;
 mod get;
 mod resource_path;
 mod visibility;
+mod visibility_cache;
 mod write;
 
 use std::net::{IpAddr, SocketAddr};
@@ -21,11 +22,10 @@ use std::time::Duration;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
-use conclave_auth::Authenticator;
-use conclave_auth::Permission;
-use conclave_auth::{TenantPermit, TenantPool};
+use conclave_auth::{Authenticator, Permission, Principal, TenantPermit, TenantPool};
 use conclave_filesync::{FileSync, UploadLimits};
-use conclave_store::{Store, request_retry};
+use conclave_model::TenantName;
+use conclave_store::{RequestPreconditions, Store, request_retry};
 use conclave_workdirs::Workdirs;
 use futures::future::BoxFuture;
 use http::HeaderMap;
@@ -34,6 +34,7 @@ use serde::Deserialize;
 use crate::error::FileServerError;
 use crate::resource_path::{ReadAccess, ResourceKind, ResourcePath};
 use crate::visibility::VisibilityFilter;
+pub use crate::visibility_cache::VisibilityCache;
 
 /// Maximum size of an upload to the file server, in bytes.
 const UPLOAD_BYTES_MAX: usize = 10 << 30;
@@ -58,6 +59,7 @@ pub struct FileServer {
     pub work_dir: PathBuf,
     /// Starts a check that returns whether a majority confirms the primary that this node uses.
     pub check_primary: Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>,
+    pub visibility_cache: VisibilityCache,
 }
 
 /// Returns the file server's routes.
@@ -112,6 +114,20 @@ async fn archive_slot(tenant: &str) -> Result<TenantPermit, FileServerError> {
 }
 
 impl FileServer {
+    /// Authenticates the caller. The same statement finds out whether the path's tenant exists.
+    async fn authenticate(
+        &self,
+        target: &ResourcePath,
+        headers: &HeaderMap,
+        client: IpAddr,
+    ) -> Result<(Principal, RequestPreconditions), FileServerError> {
+        let tenant = target.tenant().map(TenantName::from);
+        Ok(self
+            .authenticator
+            .authenticate_in(tenant.as_ref(), headers, client)
+            .await?)
+    }
+
     /// Authorizes a read.
     async fn authorize_read(
         &self,
@@ -133,8 +149,8 @@ impl FileServer {
         // Retry while the database is unavailable. Cloudify's library does not retry, so a failover would otherwise
         // fail an operation that is downloading its script.
         let attempt = || async {
-            let principal = self.authenticator.authenticate(headers, client).await?;
-            let filter = self.visibility_filter(&principal, &target).await?;
+            let (principal, preconditions) = self.authenticate(&target, headers, client).await?;
+            let filter = self.visibility_filter(&principal, preconditions, &target).await?;
             Ok((principal, filter))
         };
         let retry = request_retry(self.store.timeout());
@@ -152,12 +168,12 @@ impl FileServer {
         client: IpAddr,
     ) -> Result<ResourcePath, FileServerError> {
         let target = self.parse_path(encoded_path)?;
-        let principal = self.authenticator.authenticate(headers, client).await?;
+        let (principal, preconditions) = self.authenticate(&target, headers, client).await?;
         let Some(tenant) = target.writable_tenant() else {
             return Err(FileServerError::ReadOnly(target.path.to_string()));
         };
         let tenant = &tenant.into();
-        self.visibility_filter(&principal, &target).await?;
+        self.visibility_filter(&principal, preconditions, &target).await?;
         principal.authorize(Permission::DeploymentUpdate, Some(tenant))?;
         // Operations load scripts, templates and modules from these files, so writing them amounts to running code.
         if !principal.is_execution_in(tenant) {
@@ -166,7 +182,7 @@ impl FileServer {
         if self.store.is_distrusted() {
             return Err(conclave_store::StoreError::outdated().into());
         }
-        if self.store.is_restoring().await? {
+        if preconditions.is_restoring {
             return Err(FileServerError::Restoring);
         }
         Ok(target)

@@ -102,6 +102,17 @@ impl ResourcePath {
         })
     }
 
+    /// Returns the tenant that the path names.
+    pub(crate) fn tenant(&self) -> Option<&str> {
+        match &self.read_access {
+            ReadAccess::InTenant(tenant)
+            | ReadAccess::Resource(ResourceKind::Blueprints(tenant) | ResourceKind::Deployments(tenant), _) => {
+                Some(tenant)
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the tenant in which a caller needs write permission, or `None` if the path is read-only. Only the files
     /// and the directory of a single deployment are writable.
     pub(crate) fn writable_tenant(&self) -> Option<&str> {

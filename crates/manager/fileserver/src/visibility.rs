@@ -6,11 +6,12 @@ use conclave_auth::Permission;
 use conclave_auth::Principal;
 use conclave_filesync::FilePath;
 use conclave_model::TenantName;
-use conclave_store::{Resource, TenantScope};
+use conclave_store::{RequestPreconditions, Resource, TenantScope};
 
 use crate::FileServer;
 use crate::error::FileServerError;
 use crate::resource_path::{ReadAccess, ResourceKind, ResourcePath};
+use crate::visibility_cache::VisibilityQuery;
 
 /// The permission required to read a tenant's files.
 const READ_PERMISSION: Permission = Permission::FileServerAuth;
@@ -50,18 +51,19 @@ impl FileServer {
     pub(crate) async fn visibility_filter(
         &self,
         principal: &Principal,
+        preconditions: RequestPreconditions,
         target: &ResourcePath,
     ) -> Result<VisibilityFilter, FileServerError> {
+        if let Some(tenant) = target.tenant().filter(|_| !preconditions.tenant_exists) {
+            return Err(FileServerError::NotFound(format!("the tenant {tenant}")));
+        }
         match &target.read_access {
             ReadAccess::Public | ReadAccess::Authenticated => {}
             ReadAccess::Administrators => principal.authorize(Permission::SnapshotDownload, None)?,
-            ReadAccess::InTenant(tenant) => {
-                let tenant = &tenant.as_str().into();
-                self.tenant_exists(tenant).await?;
-                principal.authorize(READ_PERMISSION, Some(tenant))?;
-            }
+            ReadAccess::InTenant(tenant) => principal.authorize(READ_PERMISSION, Some(&tenant.as_str().into()))?,
             ReadAccess::Resource(kind, name) => {
-                let filter = self.resource_filter(principal, kind, name.as_deref()).await?;
+                let filter = self.resource_filter(principal, preconditions.revision, kind, name.as_deref());
+                let filter = filter.await?;
                 match name {
                     None => return Ok(filter),
                     Some(name) if filter.allows_name(name) => {
@@ -80,6 +82,7 @@ impl FileServer {
     async fn resource_filter(
         &self,
         principal: &Principal,
+        revision: i64,
         kind: &ResourceKind,
         name: Option<&str>,
     ) -> Result<VisibilityFilter, FileServerError> {
@@ -88,11 +91,16 @@ impl FileServer {
             ResourceKind::Blueprints(tenant) => (Resource::BLUEPRINTS, Some(tenant.as_str())),
             ResourceKind::Deployments(tenant) => (Resource::DEPLOYMENTS, Some(tenant.as_str())),
         };
+        let query = |scope| VisibilityQuery {
+            revision,
+            resource,
+            scope,
+            tenant: tenant.map(TenantName::from),
+            name: name.map(str::to_owned),
+        };
         let Some(tenant) = tenant else {
-            let known = self
-                .store
-                .visibility_by_id(resource, &principal.visible_scope(READ_PERMISSION), None, name)
-                .await?;
+            let query = query(principal.visible_scope(READ_PERMISSION));
+            let known = self.visibility_cache.get(&self.store, query).await?;
             return Ok(VisibilityFilter {
                 known,
                 unknown_visible: false,
@@ -100,7 +108,6 @@ impl FileServer {
             });
         };
         let tenant = &TenantName::from(tenant);
-        self.tenant_exists(tenant).await?;
         let allowed = principal.authorize(READ_PERMISSION, Some(tenant));
         // Plugins store secrets in a deployment's files.
         if resource == Resource::DEPLOYMENTS && !principal.is_execution_in(tenant) {
@@ -114,10 +121,7 @@ impl FileServer {
             tenants: allowed.iter().map(|()| tenant.to_owned()).collect(),
             user: principal.user.username.clone(),
         };
-        let known = self
-            .store
-            .visibility_by_id(resource, &scope, Some(tenant), name)
-            .await?;
+        let known = self.visibility_cache.get(&self.store, query(scope)).await?;
         match allowed {
             // Plugins write a deployment's files before it is created and after it is deleted.
             Ok(()) => Ok(VisibilityFilter {
@@ -134,14 +138,6 @@ impl FileServer {
                 })
             }
             Err(rejected) => Err(rejected.into()),
-        }
-    }
-
-    async fn tenant_exists(&self, tenant: &TenantName) -> Result<(), FileServerError> {
-        if self.store.tenant_exists(tenant).await? {
-            Ok(())
-        } else {
-            Err(FileServerError::NotFound(format!("the tenant {tenant}")))
         }
     }
 }

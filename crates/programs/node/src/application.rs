@@ -171,14 +171,6 @@ impl Application {
 }
 
 fn start_agent_manager(inputs: &ApplicationInputs<'_>, cluster: &ClusterInputs<'_>) -> Arc<AgentManager> {
-    // If the static agent binary is missing, this program is used as the agent. That only works on hosts whose C
-    // library is at least as new.
-    let static_agent = inputs.program.with_file_name(conclave_agent_protocol::PROGRAM);
-    let program = if static_agent.exists() {
-        static_agent
-    } else {
-        inputs.program.to_owned()
-    };
     let options = AgentManagerOptions {
         store: inputs.store.clone(),
         secrets: inputs.secrets.clone(),
@@ -189,7 +181,7 @@ fn start_agent_manager(inputs: &ApplicationInputs<'_>, cluster: &ClusterInputs<'
         is_copy: cluster.is_copy.clone(),
         access: BrokerCredentials::for_managers(inputs.identity),
         rest_port: inputs.config.ports.internal,
-        program,
+        program: operations::agent_program(inputs.program),
         data_dir: inputs.config.data_dir.clone(),
         require_host_keys: inputs.settings.live(|config| config.agents.require_host_keys),
     };
@@ -264,6 +256,7 @@ pub(crate) fn start_api(
         workdirs: application.workdirs.clone(),
         work_dir: work_dir.clone(),
         check_primary: Arc::new(move || primary_source.check_primary()),
+        visibility_cache: conclave_fileserver::VisibilityCache::default(),
     });
     let service_layer = Services {
         plans: conclave_services::PlanCache::default(),
