@@ -1,4 +1,5 @@
 //! Records the Git commit for `conclave --version`. Builds without a Git checkout can set `CONCLAVE_COMMIT` instead.
+//! Also sets how `conclave-agent` is linked.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +10,18 @@ fn git(arguments: &[&str]) -> Option<String> {
     output.status.success().then(|| text.trim().to_owned())
 }
 
+/// Every `ctx` call of a script starts this program, and relocating it would take most of that call's time. Packages
+/// link it statically at a fixed address, and this gives `cargo install` the fixed address too.
+fn link_agent_at_fixed_address() {
+    let target = |name: &str| std::env::var(format!("CARGO_CFG_TARGET_{name}")).unwrap_or_default();
+    // A static program that is position-independent has other start files, which conflict with this option.
+    if target("ENV") == "gnu" && !target("FEATURE").contains("crt-static") {
+        println!("cargo::rustc-link-arg-bin=conclave-agent=-no-pie");
+    }
+}
+
 fn main() {
+    link_agent_at_fixed_address();
     println!("cargo::rerun-if-env-changed=CONCLAVE_COMMIT");
     // The reflog grows with every commit and checkout.
     for file in ["HEAD", "logs/HEAD"] {

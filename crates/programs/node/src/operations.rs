@@ -35,6 +35,14 @@ const PROBE_RETRY_DELAY: Duration = Duration::from_secs(10);
 const ENVIRONMENTS: &str = "environments";
 const OPERATIONS: &str = "operations";
 
+/// Returns the small program that is installed beside this one. It is the agent of hosts and the `ctx` of scripts.
+///
+/// If it is missing, this program stands in. That starts more slowly, and only on hosts with a C library as new as ours.
+pub(crate) fn agent_program(program: &Path) -> PathBuf {
+    let agent = program.with_file_name(conclave_agent_protocol::PROGRAM);
+    if agent.exists() { agent } else { program.to_owned() }
+}
+
 /// Detects which sandbox protections this machine provides. `program` is the path of this executable.
 pub(crate) fn sandboxes(config: &NodeConfig, program: &Path) -> Result<Arc<Sandboxes>> {
     let operations = &config.operations;
@@ -73,7 +81,7 @@ pub(crate) fn sandboxes(config: &NodeConfig, program: &Path) -> Result<Arc<Sandb
 /// Returns the paths that the operator has chosen for operations and for the builds of plugins.
 fn required_paths(config: &NodeConfig, program: &Path) -> Vec<PathBuf> {
     let operations = &config.operations;
-    let mut paths = vec![program.to_owned(), config.data_dir.clone()];
+    let mut paths = vec![program.to_owned(), agent_program(program), config.data_dir.clone()];
     paths.extend(operations.python.clone());
     paths.extend(operations.interpreters.clone());
     for value in operations.environment.values() {
@@ -217,7 +225,7 @@ fn worker_setup(config: NodeConfig) -> Result<Setup> {
     let execution_env = ExecutionEnvironmentOptions {
         work_dir: config.data_dir.join(OPERATIONS),
         sandboxes: sandboxes(&config, &program)?,
-        program,
+        program: agent_program(&program),
         environment: config.operations.environment,
         is_in_use: false,
     };

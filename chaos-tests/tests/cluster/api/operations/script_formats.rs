@@ -47,3 +47,15 @@ async fn scripts_from_other_systems_run_or_fail_with_a_reason() {
         };
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ctx_is_the_small_program() {
+    let test = TestCluster::standalone().await;
+    let client = test.client(1);
+    let agent = conclave_chaos_tests::program().with_file_name("conclave-agent");
+    let script = "ctx logger info \"$(stat --dereference --format %s \"$(command -v ctx)\") bytes\"";
+    let deployment = conclave_chaos_tests::Scripted::create(&client, "small").await;
+    let run = deployment.run(&client, script).await;
+    let expected = format!("{} bytes", agent.metadata().unwrap().len());
+    assert!(run.succeeded && run.log.contains(&expected), "{run:?}");
+}
