@@ -6,6 +6,8 @@ use conclave_runtime::clock;
 use conclave_schedules::{Timetable, split_zone};
 use conclave_store::{ListQuery, ScheduleSpec, StoreError, StoredSchedule};
 use conclave_types::Feature;
+use jiff::fmt::temporal::DateTimePrinter;
+use jiff::tz::Offset;
 
 use crate::schedule_spec::{new_schedule_spec, reject_if_never_due, update_schedule_spec};
 use crate::{Error, Result, Session};
@@ -143,6 +145,9 @@ pub fn with_next_occurrences(mut schedule: Schedule) -> Schedule {
     let next = table
         .iter()
         .flat_map(|table| table.after(clock::now()).take(NEXT_OCCURRENCES_MAX));
-    schedule.all_next_occurrences = next.map(|at| at.strftime("%Y-%m-%d %H:%M:%S").to_string()).collect();
+    // A list can have a million dates, for which `strftime` would interpret its format each time.
+    let printer = DateTimePrinter::new().separator(b' ').precision(Some(0));
+    let print = |at| printer.datetime_to_string(&Offset::UTC.to_datetime(at));
+    schedule.all_next_occurrences = next.map(print).collect();
     schedule
 }

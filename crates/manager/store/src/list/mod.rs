@@ -387,17 +387,22 @@ fn page_statement(
     if offset > 0 {
         selection += &format!(" OFFSET ${}", conditions.bind(offset));
     }
-    let source = query.fields.clone().and_then(|mut fields| {
-        // Filters and sort keys read this field from the object.
-        if selection.contains("'deployment_status'") {
-            fields.push("deployment_status".to_owned());
-        }
-        crate::schema::views::view_with_fields(view, &fields)
-    });
+    // Filters and sort keys read this field from the object.
+    let selected_by = Vec::from_iter(
+        selection
+            .contains("'deployment_status'")
+            .then(|| "deployment_status".to_owned()),
+    );
+    let with_fields =
+        |fields: &[String]| crate::schema::views::view_with_fields(view, &[fields, &selected_by].concat());
+    let source = query.fields.as_deref().and_then(with_fields);
     let source = source.as_deref().unwrap_or(view);
     let sql = if resource.is_large() && size.is_some() {
         let order = order(&columns, false);
-        let candidates = history::newest_executions(resource, query, &mut conditions);
+        let candidates = match selected_by.is_empty() {
+            true => history::newest_executions(resource, query, &mut conditions),
+            false => with_fields(&[]),
+        };
         let places = format!("SELECT place FROM {}{selection}", candidates.as_deref().unwrap_or(view));
         format!("SELECT object FROM {source} WHERE place = ANY(ARRAY({places})) ORDER BY {order}")
     } else {

@@ -256,6 +256,7 @@ async fn check_list_costs(rows: u32) {
     too_expensive.extend(generic_plans::check_lookups(&store).await);
     assert!(too_expensive.is_empty(), "{}", too_expensive.join("\n"));
     projections::ids_of_deployments_need_no_other_table(&store).await;
+    projections::sorting_by_status_builds_only_the_objects_of_the_page(&store).await;
     level_filter_is_replanned_each_time(&store).await;
     deployments_are_sorted_by_a_label(&store).await;
     a_small_tenant_does_not_read_the_events_of_others(&store).await;

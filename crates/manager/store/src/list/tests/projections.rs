@@ -41,3 +41,18 @@ pub(super) async fn ids_of_deployments_need_no_other_table(store: &Store) {
     let page = store.list_unparsed(Resource::DEPLOYMENTS, &by_status).await;
     assert_eq!(page.unwrap().total, 1);
 }
+
+pub(super) async fn sorting_by_status_builds_only_the_objects_of_the_page(store: &Store) {
+    let mut query = ten_from(0);
+    query.sort = vec![("deployment_status".into(), false)];
+    let (statement, _) = super::super::page_statement(Resource::DEPLOYMENTS, &query, None).unwrap();
+    let (_, candidates) = statement.split_once("ANY(ARRAY(").unwrap();
+    assert!(!candidates.contains("drifted_instances") && !candidates.contains("FROM api_deployments"));
+    let page = store.list::<Value>(Resource::DEPLOYMENTS, &query).await.unwrap();
+    let statuses = Vec::from_iter(
+        page.items
+            .iter()
+            .map(|item| item["deployment_status"].as_str().unwrap()),
+    );
+    assert!(statuses.len() == 10 && statuses.is_sorted(), "{statuses:?}");
+}
