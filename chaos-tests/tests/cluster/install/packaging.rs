@@ -210,6 +210,8 @@ async fn debian_package_installs_a_working_node() {
     cfy(format!("profiles use {PACKAGED_NODE_ADDRESS} {login}"));
     let installed = cfy(format!("install {} -b app -d app", blueprint.display()));
     assert!(installed.contains("result 42"), "{installed}");
+    // The launcher gives `cfy` its own `pkg_resources`, from which this version comes.
+    assert!(cfy("--version".into()).contains("Cloudify CLI 7.0.5"));
     let copied_cfy = dir.path().join("app/cfy");
     std::fs::copy(root.join("usr/bin/cfy"), &copied_cfy).unwrap();
     let refusal = output_text(&Command::new("sh").arg(&copied_cfy).output().unwrap());
