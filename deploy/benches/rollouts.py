@@ -1,8 +1,6 @@
 """Compares a rollout, an applied preview and an approved update with plain updates of the same deployments."""
 
 import secrets
-import sys
-import time
 from typing import Any
 
 from harness.arguments import cluster_parser, positive
@@ -52,14 +50,6 @@ def create_reviewer(cluster: Cluster) -> Client:
     return reviewer
 
 
-def wait(client: Client, path: str) -> None:
-    began = time.perf_counter()
-    while (status := client.call("GET", f"{path}?_include=status")["status"]) not in ("terminated", "failed"):
-        time.sleep(max(0.005, (time.perf_counter() - began) / 40))
-    if status != "terminated":
-        sys.exit(f"{path} has failed")
-
-
 def new_release() -> dict[str, Any]:
     return {"inputs": {"release": secrets.token_hex(4)}}
 
@@ -73,7 +63,7 @@ def compare(client: Client, reviewer: Client, size: int) -> None:
         started = client.call(
             "POST", "/execution-groups", {"deployment_group_id": group, "workflow_id": workflow, **fields}
         )
-        wait(client, f"/execution-groups/{started['id']}")
+        client.wait(f"/execution-groups/{started['id']}")
 
     def time_rollout(concurrency: int) -> float:
         parameters = new_release()
@@ -89,7 +79,7 @@ def compare(client: Client, reviewer: Client, size: int) -> None:
             execution = f"/executions/{update['execution_id']}"
             if is_approved:
                 reviewer.call("POST", f"{execution}/approve", {})
-            wait(client, execution)
+            client.wait(execution)
 
     run_group("install")
     plain = timed(update_each) / len(samples)

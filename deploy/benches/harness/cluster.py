@@ -34,6 +34,11 @@ class Cluster:
         """Returns the first node's data directory."""
         return pathlib.Path(self.facts["nodes"][0]["data_dir"])
 
+    def primary_directory(self) -> pathlib.Path:
+        """Returns the directory of the PostgreSQL server that is the primary."""
+        directories = (pathlib.Path(node["data_dir"], "postgres") for node in self.facts["nodes"])
+        return next(directory for directory in directories if not (directory / "data/standby.signal").exists())
+
     def manager_pid(self) -> int:
         """Returns the process ID of the first node's manager."""
         return int((self.data_dir() / "manager.lock").read_text())
