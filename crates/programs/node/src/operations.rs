@@ -37,7 +37,7 @@ const OPERATIONS: &str = "operations";
 
 /// Returns the small program that is installed beside this one. It is the agent of hosts and the `ctx` of scripts.
 ///
-/// If it is missing, this program stands in. That starts more slowly, and only on hosts with a C library as new as ours.
+/// If it is missing, this program stands in. That starts more slowly, and needs a C library as new as this one.
 pub(crate) fn agent_program(program: &Path) -> PathBuf {
     let agent = program.with_file_name(conclave_agent_protocol::PROGRAM);
     if agent.exists() { agent } else { program.to_owned() }
