@@ -12,6 +12,7 @@ use crate::comparison::incompatibilities;
 const REVIEWED_CHANGES: &[&str] = &[
     // A job runs in a child process of the same program.
     "archive::UnpackJob.symlinks",
+    "plugins::UploadedPlugin.runs_on_managers",
     // These are the values of the console's forms, which one node both parses and uses.
     "console::GroupValues",
     "console::ScheduleValues.parameters",
