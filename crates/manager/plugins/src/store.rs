@@ -26,6 +26,8 @@ const SCRATCH_DIR: &str = "work";
 pub(crate) const ID_FILE: &str = "plugin.id";
 /// Marks the directory of a global plugin.
 const GLOBAL_MARKER: &str = "_global_";
+/// Marks the directory of a plugin that was built with `install_arguments`.
+const ARGUMENTS_MARKER: &str = "arguments_";
 /// The top-level directories that hold symlinks, each with the depth of its symlinks.
 const LINK_DIRS: [(&str, usize); 3] = [("base", 1), ("plugins", 3), ("source_plugins", 4)];
 
@@ -99,7 +101,7 @@ impl EnvironmentKey {
                 id,
                 has_arguments: true,
                 ..
-            } => format!("plugin_{id}_arguments_"),
+            } => format!("plugin_{id}_{ARGUMENTS_MARKER}"),
             Self::Uploaded { id, .. } => format!("plugin_{id}_"),
             Self::Source { deployment_row, .. } => format!("source_{deployment_row}_"),
         }
@@ -167,6 +169,18 @@ pub(crate) struct Draft {
 pub(crate) fn create_dir_with_mode(dir: &Path, mode: u32) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
     std::fs::set_permissions(dir, std::fs::Permissions::from_mode(mode))
+}
+
+/// Returns whether a build with `install_arguments` has taken over the symlink of a complete environment. Operations of
+/// other blueprints may still run in that one, so it stays for as long as its replacement.
+fn is_replaced_for_arguments(dir: &Path, linked: &HashSet<PathBuf>) -> bool {
+    let dir_name = |dir: &Path| dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let Some(Origin::Uploaded(id)) = Origin::of(&dir_name(dir)) else {
+        return false;
+    };
+    let prefix = format!("plugin_{id}_{ARGUMENTS_MARKER}");
+    let has_arguments = |dir: &Path| dir_name(dir).starts_with(&prefix);
+    !has_arguments(dir) && dir.join(ID_FILE).exists() && linked.iter().any(|dir| has_arguments(dir))
 }
 
 impl EnvironmentStore {
@@ -330,6 +344,7 @@ impl EnvironmentStore {
                 )
             })
             .collect();
+        closed.retain(|path| !is_replaced_for_arguments(path, &used));
         let mut result = Ok(());
         for path in closed.iter().filter(|path| !used.contains(*path)) {
             // One failure does not prevent the other removals.

@@ -397,14 +397,22 @@ async fn a_build_in_advance_serves_every_blueprint_without_install_arguments() {
     };
 
     environments.install(wagon.clone()).await.unwrap();
-    assert_eq!(is_compiled(&python_of(&plain).await), "True");
+    let original = python_of(&plain).await;
+    assert_eq!(is_compiled(&original), "True");
     assert_eq!(*recorder.0.lock(), [""; 0], "the operation has waited for a build");
 
     let rebuilt = python_of(&with_arguments).await;
     assert_eq!(is_compiled(&rebuilt), "False");
-    environments.install(wagon).await.unwrap();
+    environments.install(wagon.clone()).await.unwrap();
     assert_eq!(python_of(&plain).await, rebuilt);
     assert_eq!(python_of(&with_arguments).await, rebuilt);
+
+    // An operation may still run in the replaced environment, which therefore lasts as long as the plugin.
+    environments.inner.store.remove_unlinked().unwrap();
+    assert_eq!(is_compiled(&original), "True");
+    environments.uninstall(&wagon).unwrap();
+    environments.inner.store.remove_unlinked().unwrap();
+    assert!(!original.exists() && !rebuilt.exists());
 }
 
 /// Starts a node whose base environment comes from stub wheels, and that has the plugin `bare`.
